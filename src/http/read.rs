@@ -19,7 +19,7 @@ use crate::http::response_pool::{BuiltBody, PoolKind, PooledWriter};
 use crate::metrics::ReadKind;
 use crate::nsqd::handle::read_or_empty;
 use crate::nsqd::owner::{PendingRegistrations, PendingScope, ReceiptScope};
-use crate::nsqd::shared_scans::{RegistryState, SharedPending};
+use crate::nsqd::shared_scans::{RegistryFreshness, SharedPending};
 use crate::text::durations::unix_millis;
 
 /// Longer than an election, and short enough to respond within a second.
@@ -78,7 +78,7 @@ impl<S: Sync> FromRequestParts<S> for Consistency {
 /// The registry, with its staleness for one read.
 pub(super) struct RegistryRead<S = NodeHandle> {
     source: S,
-    registry_state: RegistryState,
+    freshness: RegistryFreshness,
     query_context: QueryContext,
     consistency: Consistency,
     /// Set if the registry may miss changes from up to this long ago.
@@ -152,7 +152,7 @@ pub(super) fn begin_read_without_registry(
         consistency.record_read(state, true);
         RegistryRead {
             source: NoRegistry,
-            registry_state: RegistryState::Missing,
+            freshness: RegistryFreshness::Missing,
             query_context: state.query_context(unix_millis()),
             consistency,
             staleness: Some(waited),
@@ -255,21 +255,20 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         state: &AppState,
         scope: impl FnOnce() -> Option<PendingScope>,
     ) -> Result<SharedPending, HttpError> {
-        let is_needed =
-            self.includes_pending() && state.owner.may_have_pending(self.registry_state);
+        let is_needed = self.includes_pending() && state.owner.may_have_pending(self.freshness);
         let mut pending = SharedPending::default();
         let scope = is_needed.then(scope).flatten();
         if let Some(scope) = &scope {
-            let (registry_state, context) = (self.registry_state, self.query_context);
+            let (freshness, context) = (self.freshness, self.query_context);
             // Boxed, so that the futures of reads without pending registrations stay small.
-            pending = Box::pin(state.owner.find_pending(scope, registry_state, context)).await;
+            pending = Box::pin(state.owner.find_pending(scope, freshness, context)).await;
         }
         let lists_nothing = match scope {
             // Consumers read only the nsqds.
             Some(PendingScope::Lookup(_)) => pending.nsqds.is_empty(),
             _ => pending.additions() == 0,
         };
-        if self.registry_state == RegistryState::Missing && lists_nothing {
+        if self.freshness == RegistryFreshness::Missing && lists_nothing {
             return Err(state.loading_error());
         }
         Ok(pending)
@@ -332,7 +331,7 @@ impl RegistryRead {
     fn new(state: &AppState, node: NodeHandle, consistency: Consistency, is_stale: bool) -> Self {
         let staleness = is_stale.then(|| node.staleness());
         RegistryRead {
-            registry_state: RegistryState::with_staleness(staleness.unwrap_or_default()),
+            freshness: RegistryFreshness::with_staleness(staleness.unwrap_or_default()),
             query_context: state.query_context(node.now()),
             source: node,
             consistency,

@@ -178,12 +178,12 @@ const IDLE_WAIT_PERIOD: Duration = Duration::from_secs(1);
 
 /// What is left of the time for which new connections may wait for an idle one.
 #[derive(Debug)]
-struct WaitBudget {
+struct IdleWaitBudget {
     period_start: Instant,
     spent: Duration,
 }
 
-impl WaitBudget {
+impl IdleWaitBudget {
     fn remaining(&mut self, now: Instant) -> Duration {
         if now >= self.period_start + IDLE_WAIT_PERIOD {
             (self.period_start, self.spent) = (now, Duration::ZERO);
@@ -217,7 +217,7 @@ struct LimiterState {
     fair_share: Mutex<FairShare<Arc<Notify>>>,
     /// Wakes the next waiting connection when another has ended, or has become idle.
     freed: Notify,
-    idle_wait: Mutex<WaitBudget>,
+    idle_wait: Mutex<IdleWaitBudget>,
     evicted: AtomicU64,
     refused: AtomicU64,
     not_allowed: AtomicU64,
@@ -254,7 +254,7 @@ impl ConnectionLimiter {
             limits,
             fair_share: Mutex::new(fair_share),
             freed: Notify::new(),
-            idle_wait: Mutex::new(WaitBudget {
+            idle_wait: Mutex::new(IdleWaitBudget {
                 period_start: Instant::now(),
                 spent: Duration::ZERO,
             }),

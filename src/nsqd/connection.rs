@@ -20,7 +20,7 @@ use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
 use crate::nsqd::broadcast_check::CreationDetector;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
-use crate::nsqd::owner::{CloseReason, ClosedBy, Listing, Register, SessionId, Verdict};
+use crate::nsqd::owner::{CloseReason, ClosedBy, ListingState, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
 use crate::nsqd::repair::Target;
 use crate::security::socket::{Socket, log_failed_handshake};
@@ -316,7 +316,7 @@ impl Connection {
             Action::Claim(topic, None) => {
                 let is_new = state.owner.read(|owner, db| {
                     !owner.is_withheld(open.session, topic)
-                        && owner.listing(open.session, topic, db) != Listing::Registered
+                        && owner.listing_state(open.session, topic, db) != ListingState::Registered
                 });
                 self.creations.on_topic(Instant::now(), is_new);
             }

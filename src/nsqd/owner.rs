@@ -316,7 +316,7 @@ pub struct Register<'a> {
 
 /// Whether a session's nsqd is listed for a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Listing {
+pub enum ListingState {
     /// The session itself has registered the topic.
     Registered,
     /// Another session has registered it, at any member.

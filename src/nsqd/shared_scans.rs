@@ -28,7 +28,7 @@ const MAX_SCOPES: usize = 16 * 1024;
 
 /// What this member knows about the other members' nsqds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RegistryState {
+pub(crate) enum RegistryFreshness {
     /// A quorum keeps the registry up to date.
     Current,
     /// The registry has not been confirmed for seconds.
@@ -40,7 +40,7 @@ pub(crate) enum RegistryState {
 /// The state that a scan starts from.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ScanVersion {
-    pub(super) registry_state: RegistryState,
+    pub(super) freshness: RegistryFreshness,
     pub(super) registry_revision: Revision,
     pub(super) owner_revision: u64,
     /// The cluster's time.
@@ -99,7 +99,7 @@ struct Entry {
 
 impl Entry {
     fn satisfies(&self, request: ScanVersion) -> bool {
-        self.version.registry_state == request.registry_state
+        self.version.freshness == request.freshness
             && self.version.registry_revision >= request.registry_revision
             && self.version.owner_revision >= request.owner_revision
             && self.time_range.contains(&request.now)
@@ -132,9 +132,9 @@ impl SharedScans {
             found,
         } = scan.await;
         // Equal registrations do not make equal responses if a registry has appeared in the meantime.
-        let unchanged = entry.take().filter(|old| {
-            old.version.registry_state == version.registry_state && *old.pending == found
-        });
+        let unchanged = entry
+            .take()
+            .filter(|old| old.version.freshness == version.freshness && *old.pending == found);
         let pending = unchanged.map_or_else(
             || SharedPending::new(found, self.last_generation.fetch_add(1, Ordering::Relaxed)),
             |old| old.pending,
@@ -186,7 +186,7 @@ mod tests {
     const SCOPE: PendingScope = PendingScope::Topics;
 
     const FIRST: ScanVersion = ScanVersion {
-        registry_state: RegistryState::Missing,
+        freshness: RegistryFreshness::Missing,
         registry_revision: 0,
         owner_revision: 1,
         now: 10_000,
@@ -229,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn every_kind_of_change_causes_a_new_scan() {
         let changes: [fn(&mut ScanVersion); 4] = [
-            |version| version.registry_state = RegistryState::Stale,
+            |version| version.freshness = RegistryFreshness::Stale,
             |version| version.registry_revision += 1,
             |version| version.owner_revision += 1,
             |version| version.now += MAX_RESULT_AGE_MS,
@@ -253,7 +253,7 @@ mod tests {
         let first = generation(FIRST).await;
         assert_eq!(generation(revised(2)).await, first);
         let loaded = ScanVersion {
-            registry_state: RegistryState::Current,
+            freshness: RegistryFreshness::Current,
             ..FIRST
         };
         assert!(generation(loaded).await > first);

@@ -8,7 +8,7 @@ use rustls::{CertificateError, Error};
 
 /// The first and the last moment at which a certificate is valid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Validity {
+pub(super) struct ValidityPeriod {
     pub(super) not_before: UnixTime,
     pub(super) not_after: UnixTime,
 }
@@ -18,7 +18,7 @@ pub(super) fn check_validity(
     certificate: &CertificateDer<'_>,
     time: UnixTime,
 ) -> Result<(), Error> {
-    let Validity {
+    let ValidityPeriod {
         not_before,
         not_after,
     } = validity(certificate).ok_or(CertificateError::BadEncoding)?;
@@ -32,7 +32,7 @@ pub(super) fn check_validity(
 }
 
 /// The validity period of a certificate; `None` if it cannot be parsed.
-pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
+pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<ValidityPeriod> {
     // Certificate, then its signed part: version, serial number, algorithm, issuer, validity.
     let (_, signed, _) = split_der_value(certificate)?;
     let (_, mut fields, _) = split_der_value(signed)?;
@@ -45,7 +45,7 @@ pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let (_, validity, _) = split_der_value(fields)?;
     let (not_before, rest) = split_time(validity)?;
     let (not_after, _) = split_time(rest)?;
-    Some(Validity {
+    Some(ValidityPeriod {
         not_before,
         not_after,
     })

@@ -16,7 +16,7 @@ use crate::http::response::ApiResponse;
 use crate::nsqd::owner::{PendingScope, ReceiptScope};
 use crate::nsqd::protocol::identify::MAX_TOTAL_STRING_BYTES;
 use crate::nsqd::protocol::is_valid_name;
-use crate::nsqd::shared_scans::RegistryState;
+use crate::nsqd::shared_scans::RegistryFreshness;
 
 /// A broadcast address, a colon, and an HTTP port of up to 20 characters.
 const MAX_NODE_LEN: usize = MAX_TOTAL_STRING_BYTES + 21;
@@ -167,13 +167,13 @@ async fn deletes_pending_channel(state: &AppState, node: &NodeHandle, event: &Ev
         return false;
     };
     // Without a quorum, the deletion fails anyway.
-    let registry_state = RegistryState::Current;
-    if !state.owner.may_have_pending(registry_state) {
+    let freshness = RegistryFreshness::Current;
+    if !state.owner.may_have_pending(freshness) {
         return false;
     }
     let scope = PendingScope::Channels(topic.as_str().into());
     let context = state.query_context(node.now());
-    let pending = state.owner.find_pending(&scope, registry_state, context);
+    let pending = state.owner.find_pending(&scope, freshness, context);
     pending.await.channels.contains(channel.as_str())
 }
 

@@ -10,23 +10,23 @@ use tokio::sync::watch;
 use super::{MAX_STALENESS, OwnerHandle, read_or_empty};
 use crate::nsqd::owner::{PendingRegistrations, PendingScan, PendingScope};
 use crate::nsqd::protocol::is_valid_name;
-use crate::nsqd::shared_scans::{RegistryState, ScanResult, ScanVersion, SharedPending};
+use crate::nsqd::shared_scans::{RegistryFreshness, ScanResult, ScanVersion, SharedPending};
 
-impl RegistryState {
+impl RegistryFreshness {
     /// The state of a registry that may have missed changes for this long.
     pub(crate) fn with_staleness(staleness: Duration) -> Self {
         if staleness < MAX_STALENESS {
-            RegistryState::Current
+            RegistryFreshness::Current
         } else {
-            RegistryState::Stale
+            RegistryFreshness::Stale
         }
     }
 }
 
 impl OwnerHandle {
     /// Whether responses may differ from a registry in this state. Does not lock the owner.
-    pub(crate) fn may_have_pending(&self, registry_state: RegistryState) -> bool {
-        registry_state == RegistryState::Stale
+    pub(crate) fn may_have_pending(&self, freshness: RegistryFreshness) -> bool {
+        freshness == RegistryFreshness::Stale
             || self.pending.may_exist.load(Ordering::Acquire)
             || self.pending.is_recovering.load(Ordering::Acquire)
                 && read_or_empty(self.node.borrow().as_ref(), RegistrationDb::has_releases)
@@ -36,7 +36,7 @@ impl OwnerHandle {
     pub(crate) async fn find_pending(
         &self,
         scope: &PendingScope,
-        registry_state: RegistryState,
+        freshness: RegistryFreshness,
         context: QueryContext,
     ) -> SharedPending {
         let topic = scope.topic();
@@ -46,10 +46,10 @@ impl OwnerHandle {
         // The registry may have appeared since the request began, but its response will not contain it.
         let node = self
             .node()
-            .filter(|_| registry_state != RegistryState::Missing);
+            .filter(|_| freshness != RegistryFreshness::Missing);
         let node = node.as_ref();
         let current_version = || ScanVersion {
-            registry_state,
+            freshness,
             registry_revision: read_or_empty(node, |db| {
                 topic.map_or(db.revision(), |topic| db.topic_revision(topic))
             }),
@@ -58,7 +58,7 @@ impl OwnerHandle {
         };
         let scan = async {
             let version = current_version();
-            let has_quorum = registry_state == RegistryState::Current;
+            let has_quorum = freshness == RegistryFreshness::Current;
             let mut scan = PendingScan::new(scope.clone(), context, has_quorum);
             loop {
                 if let Some(found) = self.step_scan(&mut scan, node) {
@@ -93,7 +93,7 @@ impl OwnerHandle {
     /// Wakes the watchers if the pending registrations may have changed. In a healthy cluster, no command does that.
     pub(super) fn notify_watchers(&self, node: Option<&NodeHandle>) {
         let staleness = node.map_or(Duration::MAX, NodeHandle::staleness);
-        let revision = if self.may_have_pending(RegistryState::with_staleness(staleness)) {
+        let revision = if self.may_have_pending(RegistryFreshness::with_staleness(staleness)) {
             self.pending.revision.load(Ordering::Acquire)
         } else {
             0

@@ -11,17 +11,22 @@ use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::session::WithheldTopic;
-use super::{CommandReply, Listing, Now, Owner, Register, SessionId};
+use super::{CommandReply, ListingState, Now, Owner, Register, SessionId};
 use crate::text::durations::to_millis;
 
 impl Owner {
     /// Whether a session's nsqd is already listed for a topic.
-    pub fn listing(&self, session: SessionId, topic: &str, db: Option<&RegistrationDb>) -> Listing {
+    pub fn listing_state(
+        &self,
+        session: SessionId,
+        topic: &str,
+        db: Option<&RegistrationDb>,
+    ) -> ListingState {
         let Some(session) = self.sessions.get(&session) else {
-            return Listing::Unlisted;
+            return ListingState::Unlisted;
         };
         if session.claims.contains(topic, None) {
-            return Listing::Registered;
+            return ListingState::Registered;
         }
         let (id, name) = (&session.producer, (topic.into(), None));
         let context = QueryContext {
@@ -33,14 +38,14 @@ impl Owner {
         let db =
             db.filter(|db| db.lists_topic(id, topic, context) || self.is_recorded(id, &name, db));
         let Some((db, producer)) = db.zip(self.producers.get(id)) else {
-            return Listing::Unlisted;
+            return ListingState::Unlisted;
         };
         if producer.is_releasing_topic(&name) || db.topic_released_at(id, topic).is_some() {
-            Listing::Unregistered
+            ListingState::Unregistered
         } else if producer.undecided.has_end() || self.has_reconnected_unrecorded(id) {
-            Listing::Disconnected
+            ListingState::Disconnected
         } else {
-            Listing::Listed
+            ListingState::Listed
         }
     }
 
@@ -57,8 +62,8 @@ impl Owner {
         let withheld = WithheldTopic {
             // The topic must not stay listed through a claim that the nsqd has given up.
             keeps_claim: !matches!(
-                self.listing(session, topic, db),
-                Listing::Unregistered | Listing::Disconnected
+                self.listing_state(session, topic, db),
+                ListingState::Unregistered | ListingState::Disconnected
             ),
             may_be_new: db.is_none_or(|db| db.channels(topic).is_none()),
             precedes_deletion: false,

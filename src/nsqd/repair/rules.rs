@@ -11,7 +11,7 @@ use super::registry::may_have_durable_channel;
 use super::scheduler::{NsqdState, PriorListing, Task};
 use crate::nsqd::client::channels::ChannelPlan;
 use crate::nsqd::client::stats::TopicStats;
-use crate::nsqd::owner::{Listing, SessionId};
+use crate::nsqd::owner::{ListingState, SessionId};
 
 /// Two clocks that are both adjusted may differ in speed by one part in this many.
 const MAX_CLOCK_DRIFT_DIVISOR: u32 = 50;
@@ -48,21 +48,23 @@ pub(super) fn decide_register(
         // There is no channel that could miss the messages.
         return Decision::Pass;
     }
-    let listing = environment.read_owner(|owner, db| owner.listing(session, topic, db));
+    let listing = environment.read_owner(|owner, db| owner.listing_state(session, topic, db));
     let prior_listing = match listing {
         // nsqd repeats its REGISTERs when it starts, and an earlier one has taken effect.
-        Listing::Registered => return Decision::Pass,
+        ListingState::Registered => return Decision::Pass,
         // The nsqd has either reconnected, or lost its disk. Only the visit can tell which.
-        Listing::Listed | Listing::Disconnected => PriorListing::Listed,
+        ListingState::Listed | ListingState::Disconnected => PriorListing::Listed,
         // The nsqd has created the topic, perhaps before it could ask for the channels.
-        Listing::Unregistered | Listing::Unlisted if is_caught_up => PriorListing::Unlisted,
+        ListingState::Unregistered | ListingState::Unlisted if is_caught_up => {
+            PriorListing::Unlisted
+        }
         // The registry may yet turn out to list the nsqd.
-        Listing::Unregistered | Listing::Unlisted => PriorListing::Unknown,
+        ListingState::Unregistered | ListingState::Unlisted => PriorListing::Unknown,
     };
     if !nsqd.has_room {
         // An unrepaired topic is better than one that is never listed.
         Decision::OverLimit
-    } else if listing == Listing::Listed {
+    } else if listing == ListingState::Listed {
         // Consumers know the nsqd already, and a reconnect must not change its listing.
         Decision::PassAndVisit(prior_listing)
     } else if nsqd.is_failing {

@@ -15,7 +15,7 @@ use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
 use crate::nsqd::client::{NsqdError, http_port};
-use crate::nsqd::owner::Listing;
+use crate::nsqd::owner::ListingState;
 
 /// After this time, an nsqd with many topics goes to the back of the queue.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -190,8 +190,8 @@ impl<E: Environment> Visitor<'_, E> {
             let is_unlisted = || {
                 owner.is_withheld(session, &task.topic)
                     && matches!(
-                        owner.listing(session, &task.topic, db),
-                        Listing::Unlisted | Listing::Unregistered
+                        owner.listing_state(session, &task.topic, db),
+                        ListingState::Unlisted | ListingState::Unregistered
                     )
             };
             match task.prior_listing? {
