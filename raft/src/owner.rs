@@ -68,11 +68,14 @@ pub trait SessionOwner: Send {
         false
     }
 
+    /// A deletion of this topic is about to be proposed, so it follows all REGISTERs that have arrived until now.
+    fn begin_topic_deletion(&mut self, _topic: &str) {}
+
     /// Checks whether a REGISTER that has its response is still on its way to the log, and would undo a deletion of this
     /// name. REGISTERs are numbered, and only those up to `through` count. If there is one, returns the `through` for the
     /// next call, which leaves out the REGISTERs that arrive from now on.
     fn undecided_registers(
-        &mut self,
+        &self,
         _topic: &str,
         _channel: Option<&str>,
         _through: u64,

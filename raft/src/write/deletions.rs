@@ -98,15 +98,17 @@ impl DeletionGate {
 
     /// Responds to a poll.
     pub(crate) fn respond(&self, request: &UndecidedRegistersRequest) -> Option<u64> {
-        // The owner is asked in any case, because the poll also tells it which withheld topics precede the deletion.
-        let undecided = self.owner.lock().undecided_registers(
-            &request.topic,
-            request.channel.as_deref(),
-            request.through,
-        );
-        // A member that is starting or read-only proposes no names, and a deletion may be what frees its disk.
-        undecided.filter(|_| {
-            self.batcher.is_first_batch_applied() && !self.resource_limits.is_read_only()
-        })
+        let (topic, channel) = (&request.topic, request.channel.as_deref());
+        if channel.is_none() && request.through == ALL_REGISTERS {
+            // Only the first poll has no bound, and it is how a member learns of the deletion.
+            self.owner.lock().begin_topic_deletion(topic);
+        }
+        if !self.batcher.is_first_batch_applied() || self.resource_limits.is_read_only() {
+            // A member that is starting or read-only proposes no names, and a deletion may be what frees its disk.
+            return None;
+        }
+        self.owner
+            .lock()
+            .undecided_registers(topic, channel, request.through)
     }
 }

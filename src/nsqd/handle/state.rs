@@ -231,12 +231,11 @@ impl SessionOwner for OwnerState {
         self.owner.is_obsolete(self.now(), event)
     }
 
-    fn undecided_registers(
-        &mut self,
-        topic: &str,
-        channel: Option<&str>,
-        through: u64,
-    ) -> Option<u64> {
+    fn begin_topic_deletion(&mut self, topic: &str) {
+        self.owner.begin_topic_deletion(topic);
+    }
+
+    fn undecided_registers(&self, topic: &str, channel: Option<&str>, through: u64) -> Option<u64> {
         self.owner.undecided_registers(topic, channel, through)
     }
 

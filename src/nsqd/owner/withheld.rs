@@ -134,7 +134,7 @@ impl Owner {
 
     /// Records that a deletion of the topic is about to be proposed. It need not wait for the withheld REGISTERs, because
     /// these have nothing to commit.
-    pub(super) fn order_withheld_before_deletion(&mut self, topic: &str) {
+    pub fn begin_topic_deletion(&mut self, topic: &str) {
         self.sessions.update_withheld(topic, |withheld| {
             withheld.precedes_deletion = true;
             true

@@ -18,20 +18,21 @@ const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 impl Owner {
     /// See [`SessionOwner::undecided_registers`](raftlookupd_raft::owner::SessionOwner::undecided_registers).
     pub fn undecided_registers(
-        &mut self,
+        &self,
         topic: &str,
         channel: Option<&str>,
         through: u64,
     ) -> Option<u64> {
-        // Only the first poll of a deletion has no bound.
-        if channel.is_none() && through == u64::MAX {
-            self.order_withheld_before_deletion(topic);
+        if self.settings.nsqd_ack != NsqdAck::Receipt {
+            // A REGISTER gets `OK` only after its commit, so none that has an `OK` can follow the deletion.
+            return None;
         }
-        let is_stuck = self.is_stalled_for(NO_PROGRESS_TIMEOUT);
-        if self.settings.nsqd_ack != NsqdAck::Receipt || is_stuck {
+        if self.is_stalled_for(NO_PROGRESS_TIMEOUT) {
+            // Waiting would let one ill member block the deletions of the whole cluster.
             return None;
         }
         if self.is_restoring(topic, channel) {
+            // That claim has no number, so it counts as earlier than the deletion.
             return Some(through.min(self.sessions.last_register()));
         }
         let topic = Arc::from(topic);

@@ -174,7 +174,7 @@ impl Cluster {
         // As a deletion does, before it is proposed.
         if let Event::DeleteTopic { topic } = &event {
             for node in self.nodes.iter_mut().filter(|node| node.has_quorum()) {
-                node.member.owner.undecided_registers(topic, None, u64::MAX);
+                node.member.owner.begin_topic_deletion(topic);
             }
         }
         let last = self
