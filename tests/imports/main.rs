@@ -9,7 +9,6 @@
 
 mod graph;
 mod paths;
-mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -77,9 +76,7 @@ fn import_graph(sources: &str) -> Graph {
     assert!(modules.len() > 3, "{sources} has no code");
     let known: BTreeSet<String> = modules.keys().cloned().collect();
     let imports = |(module, file): (&String, &PathBuf)| {
-        let code = source::strip_tests(&source::strip_comments_and_literals(
-            &fs::read_to_string(file).unwrap(),
-        ));
+        let code = fs::read_to_string(file).unwrap();
         (
             module.clone(),
             paths::imported_modules(&code, module, &known),
