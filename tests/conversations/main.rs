@@ -78,7 +78,7 @@ use runner::ConversationRunner;
 use script::Script;
 use servers::{Ports, ServerKind, Servers};
 
-/// How often a conversation about a timeout is tried on a machine that is too busy for it.
+/// How often a conversation is tried if it fails on a machine that is too slow for its timeouts.
 const MAX_ATTEMPTS: usize = 5;
 
 #[test]

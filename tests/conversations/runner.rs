@@ -17,6 +17,10 @@ use crate::text::{RemoteAddresses, TextPattern};
 /// Interval between the attempts of an `eventually`.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The shortest time for which a member waits for a commit, at `/channels`. After it, a response may lack the change,
+/// and a command may get `E_UNAVAILABLE`.
+const MIN_COMMIT_WAIT: Duration = Duration::from_millis(400);
+
 pub struct ConversationRunner<'a> {
     kind: &'a ServerKind,
     ports: Vec<Ports>,
@@ -30,7 +34,10 @@ pub struct ConversationRunner<'a> {
     /// The start of the previous step.
     previous_step_start: Instant,
     started_at: Instant,
-    /// Whether a response came too early after steps that were so slow that a timeout may have expired during them.
+    /// When the nsqds began to send the latest series of commands, and whether a request or a wait has ended that series.
+    commands_began_at: Instant,
+    has_requested_since: bool,
+    /// Whether the conversation failed after steps that were so slow that a timeout may have expired during them.
     pub is_inconclusive: bool,
 }
 
@@ -54,6 +61,8 @@ impl<'a> ConversationRunner<'a> {
             program: None,
             previous_step_start: Instant::now(),
             started_at: Instant::now(),
+            commands_began_at: Instant::now(),
+            has_requested_since: false,
             is_inconclusive: false,
         }
     }
@@ -63,6 +72,15 @@ impl<'a> ConversationRunner<'a> {
         for (line, step) in &conversation.steps {
             let started = Instant::now();
             let result = self.run_step(step);
+            let may_lack_commit = match (step, &result) {
+                (Step::ExpectV1(..), Err(error)) => error.contains("E_UNAVAILABLE"),
+                (Step::Request(_, When::Now, _), Err(_)) => true,
+                _ => false,
+            };
+            // A member that does not wait for the commit at all responds sooner than this, and so still fails.
+            self.is_inconclusive |=
+                may_lack_commit && self.commands_began_at.elapsed() >= MIN_COMMIT_WAIT;
+            self.has_requested_since |= matches!(step, Step::Request(..) | Step::Wait(_));
             result.map_err(|error| format!("{line}: {error}"))?;
             self.previous_step_start = started;
         }
@@ -164,6 +182,9 @@ impl<'a> ConversationRunner<'a> {
     }
 
     fn send(&mut self, name: &str, action: &SendAction) -> Result<(), String> {
+        if std::mem::take(&mut self.has_requested_since) {
+            self.commands_began_at = Instant::now();
+        }
         let connection = self.connection(name)?;
         connection.last_command = None;
         match action {
