@@ -50,13 +50,13 @@ jobs:
         if: ${{ !cancelled() }}
         run: >-
           SIM_SEEDS=300 cargo test --release --locked --package raftlookupd-raft --test simulation --
-          does_no_harm repair_completes across_regions
+          --include-ignored does_no_harm repair_completes across_regions
       - name: Scripts
         if: ${{ !cancelled() }}
-        run: "SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation scripts::"
+        run: "SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"
       - name: Replay of members
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation a_seed_replays_exactly
+        run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored a_seed_replays_exactly
       - name: Storage
         if: ${{ !cancelled() }}
         run: LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage

@@ -56,7 +56,7 @@ use raftlookupd_test_kit::seeds;
 use world::Violation;
 
 /// Default number of seeds, which take some seconds without optimization.
-const DEFAULT_SEED_COUNT: u64 = 200;
+const DEFAULT_SEED_COUNT: u64 = 20;
 
 thread_local! {
     static EXPECTS_PANIC: Cell<bool> = const { Cell::new(false) };
@@ -170,5 +170,5 @@ fn shrink_and_print(seed: u64) {
             println!("{line}");
         }
     }
-    panic!("SIM_SEED={seed} SIM_TRACE=1 cargo dev-test --test owner simulation -- --nocapture");
+    panic!("SIM_SEED={seed} SIM_TRACE=1 cargo test --test owner simulation -- --nocapture");
 }

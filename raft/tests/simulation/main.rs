@@ -4,6 +4,8 @@
 //! membership, fencing, the barrier, the log, snapshots and sled. Time, the network, and the latency, space and durability
 //! of the disks are virtual. Only one thread runs at a time, so the simulation finds no races between threads.
 //!
+//! Without optimization, the whole simulation takes minutes. So most tests are ignored, and run in the second tier.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
@@ -72,25 +74,29 @@ fn check<T>(seeds: Range<u64>, history: impl Fn() -> T) {
 
 #[test]
 fn all_properties_hold_in_random_histories() {
-    check(seeds(4), play_random_history);
+    check(seeds(1), play_random_history);
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn an_unforced_request_does_no_harm() {
     check(seeds(6), play_operator_request);
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_cluster_works_across_regions() {
     check(seeds(1), regions::play_in_regions);
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_documented_repair_completes() {
     check(seeds(1), histories::play_repair);
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_seed_replays_exactly() {
     for seed in seeds(1) {
         let fingerprint = || {

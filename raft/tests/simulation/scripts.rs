@@ -80,6 +80,7 @@ impl World {
 
 /// "A leader steps down if no quorum accepts its messages."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_nobody_can_call_steps_down() {
     play(|world, leader, [a, b]| {
         world.block(a, leader);
@@ -90,6 +91,7 @@ fn a_leader_that_nobody_can_call_steps_down() {
 
 /// "A leader steps down if no quorum calls it."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_reaches_only_one_follower_steps_down() {
     play(|world, leader, [dead, reachable, a, b]| {
         world.crash(dead);
@@ -101,6 +103,7 @@ fn a_leader_that_reaches_only_one_follower_steps_down() {
 
 /// "A leader needs one quorum that accepts its messages, and one that calls it."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_steps_down() {
     play(|world, leader, [a, b]| {
         world.block(a, leader);
@@ -111,6 +114,7 @@ fn a_leader_that_reaches_one_follower_and_is_called_by_the_other_steps_down() {
 
 /// "A leader that has stepped down is silent until another member leads."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_with_the_longest_log_resumes_after_stepping_down() {
     play(|world, leader, [a, b, c, reachable]| {
         world.crash_behind(leader, &[a, b, c]);
@@ -124,6 +128,7 @@ fn a_leader_with_the_longest_log_resumes_after_stepping_down() {
 
 /// "A leader without a quorum serves nobody, so it may as well step down."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_nobody_hears_is_ready_when_a_follower_returns() {
     for outage in [2_500, 4_000] {
         play(|world, leader, [a, b]| {
@@ -137,6 +142,7 @@ fn a_leader_that_nobody_hears_is_ready_when_a_follower_returns() {
 
 /// "Check-quorum is enough": each of the three would lead for three seconds in turn.
 #[test]
+#[ignore = "run by tests/run long"]
 fn members_that_the_majority_cannot_call_campaign_last() {
     play(|world, leader, [a, b, majority @ ..]: [HostId; 6]| {
         for from in majority {
@@ -150,6 +156,7 @@ fn members_that_the_majority_cannot_call_campaign_last() {
 
 /// "A transferee keeps the leadership for a minute."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_transferee_whose_disk_turns_slow_steps_down() {
     play(|world, leader, [transferee, other]| {
         world.transfer_leadership(leader, transferee);
@@ -163,6 +170,7 @@ fn a_transferee_whose_disk_turns_slow_steps_down() {
 /// "A voter grants pre-votes only to candidates that are voters in its own log." And: "A member that no quorum calls
 /// does not campaign."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_voter_grants_a_pre_vote_to_an_unknown_candidate() {
     play(|world, leader, [absent, old]| {
         world.crash(absent);
@@ -180,6 +188,7 @@ fn a_voter_grants_a_pre_vote_to_an_unknown_candidate() {
 
 /// "The last two syncs show how slow a disk is."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_disk_that_has_recovered_in_an_idle_cluster_does_not_delay_an_election() {
     play(|world, leader, [slow, other]| {
         world.slow_disk(slow, 3 * SECOND);
@@ -195,6 +204,7 @@ fn a_disk_that_has_recovered_in_an_idle_cluster_does_not_delay_an_election() {
 
 /// "Every member gets every entry."
 #[test]
+#[ignore = "run by tests/run long"]
 fn the_last_entry_of_a_removal_cannot_reach_only_the_leaving_member() {
     play(|world, leader, [a, b, leaving]| {
         world.remove(leader, leaving);
@@ -209,6 +219,7 @@ fn the_last_entry_of_a_removal_cannot_reach_only_the_leaving_member() {
 
 /// "A member gets no entry in which it is a learner until the leader knows that the entry is committed."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_new_leader_sends_a_new_voter_the_entry_that_made_it_a_learner() {
     play(|world, leader, [a, b]| {
         let new = 3;
@@ -221,6 +232,7 @@ fn a_new_leader_sends_a_new_voter_the_entry_that_made_it_a_learner() {
 
 /// "A leader that had a quorum a moment ago can do without a restored member."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_restored_member_keeps_its_data_while_the_cluster_needs_it() {
     play(|world, _, [restored, other]| {
         world.crash(restored);
@@ -235,6 +247,7 @@ fn a_restored_member_keeps_its_data_while_the_cluster_needs_it() {
 
 /// "A member campaigns when its election timer expires."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_follower_that_returns_does_not_depose_the_leader() {
     play(|world, leader, [follower, other]| {
         let term = world.term(leader);
@@ -259,6 +272,7 @@ fn a_follower_that_returns_does_not_depose_the_leader() {
 
 /// "A leader steps down whenever its writes are slow."
 #[test]
+#[ignore = "run by tests/run long"]
 fn slow_members_elect_a_leader_that_stays() {
     for (disk_latency, link_delay) in [(450, 0), (0, 100), (300, 60)] {
         play(|world, leader, [a, b]| {
@@ -284,6 +298,7 @@ fn slow_members_elect_a_leader_that_stays() {
 
 /// "Heartbeats show that a leader works."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_cannot_commit_in_time_steps_down() {
     let faults: [fn(&mut World, HostId, HostId); 3] = [
         |world, leader, _| world.slow_disk(leader, 300),
@@ -302,6 +317,7 @@ fn a_leader_that_cannot_commit_in_time_steps_down() {
 
 /// A follower's read takes two or three round trips here, each of which is shorter than the election timeout.
 #[test]
+#[ignore = "run by tests/run long"]
 fn followers_serve_reads_in_a_distant_cluster_of_five() {
     play(|world, leader, followers: [HostId; 4]| {
         world.is_idle = true;
@@ -319,6 +335,7 @@ fn followers_serve_reads_in_a_distant_cluster_of_five() {
 /// "A leader steps down if its commits are slow." Here, heartbeats arrive, but barriers take so long that hardly any
 /// write is proposed.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
         for follower in followers {
@@ -333,6 +350,7 @@ fn a_leader_that_is_too_distant_to_confirm_reads_steps_down() {
 
 /// The old leader's barrier succeeds as soon as it follows the new leader, but that confirms no read index of its own.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
     // The repair must fall into the wait of one request, which covers only a part of the time.
     for repair_round in [5, 15, 25, 35] {
@@ -366,6 +384,7 @@ fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
 
 /// "A leader steps down if its commits or reads are slow." Both need only the follower whose packets happen to arrive.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_loses_packets_steps_down() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
         for follower in followers {
@@ -381,6 +400,7 @@ fn a_leader_that_loses_packets_steps_down() {
 
 /// While nearer voters form the quorum, the distant voter's reads succeed.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
     play(|world, leader, [distant, ..]: [HostId; 4]| {
         world.break_link_both_ways(distant, leader, LinkFault::Delay(150));
@@ -391,6 +411,7 @@ fn a_voter_that_is_too_distant_does_not_count_towards_the_failure_tolerance() {
 
 /// Both are near the leader, so they work. Without the leader, they would have to commit across the distance.
 #[test]
+#[ignore = "run by tests/run long"]
 fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tolerance() {
     play(|world, leader, [a, b]| {
         world.break_link_both_ways(a, b, LinkFault::Delay(150));
@@ -407,6 +428,7 @@ fn of_two_followers_that_are_too_distant_only_one_counts_towards_the_failure_tol
 
 /// The distant voter is beyond the limit for round trips, but the cluster must still make use of it.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
     play(|world, leader, [distant, a, b, near]: [HostId; 4]| {
         for other in [leader, near] {
@@ -422,6 +444,7 @@ fn a_quorum_that_needs_a_distant_voter_accepts_writes() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn followers_that_are_far_from_each_other_survive_their_leader() {
     play(|world, _, [a, b]| {
         world.network.set_distance(a, b, MAX_ROUND_TRIP);
@@ -431,11 +454,13 @@ fn followers_that_are_far_from_each_other_survive_their_leader() {
 
 /// "The longer log wins the pre-vote."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_former_leader_with_a_long_uncommitted_tail_completes_the_quorum() {
     play(|world, _, _: [HostId; 2]| world.require_election_with_diverged_logs());
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn an_idle_follower_whose_disk_hangs_does_not_count_towards_the_failure_tolerance() {
     play(|world, leader, [stalled, _]| {
         world.is_idle = true;
@@ -447,6 +472,7 @@ fn an_idle_follower_whose_disk_hangs_does_not_count_towards_the_failure_toleranc
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn health_is_true_if_a_disk_fails_in_an_idle_cluster() {
     for latency in [1_800, FOREVER] {
         play(|world, leader, _: [HostId; 2]| {
@@ -462,6 +488,7 @@ fn health_is_true_if_a_disk_fails_in_an_idle_cluster() {
 /// "A leader with broken links steps down after seven seconds." The successor of a stalled leader has no old connections
 /// on which its followers could go on.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_new_leader_that_nobody_can_connect_to_steps_down_in_time() {
     play(|world, leader, [first, majority @ ..]: [HostId; 4]| {
         for other in majority {
@@ -474,6 +501,7 @@ fn a_new_leader_that_nobody_can_connect_to_steps_down_in_time() {
 
 /// "The voters that are running are those that report their links to the leader."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_without_new_connections_yields_to_a_quorum_with_a_restarted_voter() {
     play(|world, leader, followers: [HostId; 4]| {
         let [dead, majority @ ..] = followers;
@@ -491,6 +519,7 @@ fn a_leader_without_new_connections_yields_to_a_quorum_with_a_restarted_voter() 
 /// "A leader with broken links stays while the self-checks pass." A membership change ends the calls in flight, and with
 /// them connections that the leader cannot replace. The remaining ones are too few for writes to be fast.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_without_new_connections_steps_down_when_writes_turn_slow() {
     check(seeds(1), || {
         let mut world = World::new(Settings {
@@ -510,6 +539,7 @@ fn a_leader_without_new_connections_steps_down_when_writes_turn_slow() {
 
 /// With such a disk, a request that waits for one sync succeeds, and a request that waits for two fails.
 #[test]
+#[ignore = "run by tests/run long"]
 fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
     play(|world, _, [slow, _]| {
         world.slow_disk(slow, 700);
@@ -523,6 +553,7 @@ fn health_is_true_while_only_some_requests_fail_at_a_slow_follower() {
 
 /// While such a member installs a snapshot, it loses contact with its leader for a moment.
 #[test]
+#[ignore = "run by tests/run long"]
 fn health_is_true_while_a_slow_member_keeps_needing_snapshots() {
     check(seeds(1), || {
         let mut world = World::new(Settings {
@@ -541,6 +572,7 @@ fn health_is_true_while_a_slow_member_keeps_needing_snapshots() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_dead_leader_is_replaced_after_its_lease() {
     play(|world, leader, [a, b]| {
         world.crash(leader);
@@ -550,6 +582,7 @@ fn a_dead_leader_is_replaced_after_its_lease() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_paused_leader_is_replaced_and_its_batches_go_to_the_next_one() {
     play(|world, leader, [a, b]| {
         let write = world.write(a, 4 * CLIENT_TIMEOUT);
@@ -570,6 +603,7 @@ fn a_paused_leader_is_replaced_and_its_batches_go_to_the_next_one() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_transfer_or_a_shutdown_of_the_leader_takes_one_election() {
     play(|world, leader, [a, b]| {
         let term = world.term(leader);
@@ -589,6 +623,7 @@ fn a_transfer_or_a_shutdown_of_the_leader_takes_one_election() {
 
 /// The batcher ends when the shutdown begins. The simulation fails if the member takes that for a fatal error.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_shutdown_with_a_slow_transfer_is_no_failure() {
     play(|world, leader, followers: [HostId; 2]| {
         world.is_idle = true;
@@ -604,6 +639,7 @@ fn a_shutdown_with_a_slow_transfer_is_no_failure() {
 
 /// A paused process receives no keep-alives, although the others send them.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_resumed_member_does_not_record_others_as_away() {
     play(|world, leader, [a, b]| {
         let is_away = |world: &World, host: HostId| {
@@ -631,6 +667,7 @@ fn a_resumed_member_does_not_record_others_as_away() {
 
 /// The next leader either completes the change or has never received it.
 #[test]
+#[ignore = "run by tests/run long"]
 fn an_interrupted_removal_leaves_no_joint_configuration() {
     play(|world, leader, [paused, leaving, _]| {
         world.is_idle = true;
@@ -647,6 +684,7 @@ fn an_interrupted_removal_leaves_no_joint_configuration() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn wiped_members_never_bootstrap_a_second_cluster() {
     // The member that bootstrapped the cluster is among them, and they meet before the survivor returns.
     play(|world, _, [_, _]| {

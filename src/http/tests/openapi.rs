@@ -388,7 +388,7 @@ async fn openapi_description_and_docs_match_the_source() {
             let file = file.display();
             assert!(
                 is_same,
-                "{file} is out of date: run RENEW=1 cargo dev-test --lib openapi"
+                "{file} is out of date: run RENEW=1 cargo test --lib openapi"
             );
         }
     }

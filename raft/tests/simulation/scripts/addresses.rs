@@ -33,6 +33,7 @@ impl World {
 
 /// No leader can reach the moved member, so it has to report its address, even if it was the leader before.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_returns_at_an_unlisted_address_is_found() {
     for is_leader in [false, true] {
         play(|world, leader, [follower, other]| {
@@ -47,6 +48,7 @@ fn a_member_that_returns_at_an_unlisted_address_is_found() {
 
 /// A member that stays knows neither new address, and the moved members do not need it for a quorum.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_majority_or_all_members_move_at_once() {
     for hosts in [[0, 3, 4], [3, 4, 5]] {
         play(|world, _, [_, _]| {

@@ -32,6 +32,7 @@ impl World {
 
 /// The original is the leader. It dials the other member's address, and finds the clone there.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_clone_on_the_host_of_another_member_does_not_end_the_original() {
     play(|world, leader, [replaced, other]| {
         world.take_copy(leader);
@@ -50,6 +51,7 @@ fn a_clone_on_the_host_of_another_member_does_not_end_the_original() {
 
 /// The clone and the original are indistinguishable, so the process at the member's address stays.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_clone_that_starts_shortly_before_its_original_exits() {
     play(|world, _, [original, _]| {
         (0..3).for_each(|host| world.crash(host));
@@ -67,6 +69,7 @@ fn a_clone_that_starts_shortly_before_its_original_exits() {
 
 /// The restored member keeps its id only if the other members take long to elect a leader.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_restored_member_rejoins_if_all_start_together() {
     play(|world, leader, [restored, other]| {
         let ids = |world: &World| [leader, other].map(|host| world.status_of(host).id);
@@ -85,6 +88,7 @@ fn a_restored_member_rejoins_if_all_start_together() {
 
 /// The copies have different ages, so each newer copy has data that the older copies lack.
 #[test]
+#[ignore = "run by tests/run long"]
 fn members_that_are_all_restored_accept_one_another() {
     play_idle(|world, _, _| {
         for host in 0..3 {
@@ -103,6 +107,7 @@ fn members_that_are_all_restored_accept_one_another() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_restored_copy_from_the_same_boot_is_detected() {
     play(|world, _, [restored, _]| {
         world.take_copy(restored);
@@ -117,6 +122,7 @@ fn a_restored_copy_from_the_same_boot_is_detected() {
 /// A copy runs next to its original, or is restored at once, or after further writes. Another member may restart
 /// meanwhile.
 #[test]
+#[ignore = "run by tests/run long"]
 fn copies_at_random_times_lose_no_acknowledged_write() {
     for downtime in [None, Some(0), Some(SECOND)] {
         check(seeds(1), || {

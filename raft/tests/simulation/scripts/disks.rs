@@ -11,6 +11,7 @@ use crate::world::CLIENT_TIMEOUT;
 
 /// "A leader that has found no transferee need not look again for ten seconds."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_full_leader_hands_over_as_soon_as_the_others_have_space() {
     play(|world, leader, [a, b]| {
         for host in [leader, a, b] {
@@ -24,6 +25,7 @@ fn a_full_leader_hands_over_as_soon_as_the_others_have_space() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn almost_full_disks_accept_only_deletes() {
     play_idle(|world, leader, [a, b]| {
         world.commit(a, &create_topic("old"));

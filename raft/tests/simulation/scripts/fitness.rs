@@ -13,6 +13,7 @@ use crate::world::World;
 
 /// "A voter that acknowledges heartbeats counts."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_full_or_slow_voter_does_not_count_in_an_idle_cluster() {
     for (space, latency) in [(Space::Full, 0), (Space::Plenty, 700)] {
         play_idle(|world, leader, [ill, _]| {
@@ -26,6 +27,7 @@ fn a_full_or_slow_voter_does_not_count_in_an_idle_cluster() {
 
 /// "The guard counts the voters that the leader reaches."
 #[test]
+#[ignore = "run by tests/run long"]
 fn the_only_link_between_two_sites_cannot_be_removed() {
     play(|world, leader, [a, b, c, d]| {
         for (east, west) in [(a, c), (a, d), (b, c), (b, d)] {
@@ -44,6 +46,7 @@ fn the_only_link_between_two_sites_cannot_be_removed() {
 
 /// "A slow leader steps down for any faster voter."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_slow_leader_stays_if_no_faster_voter_accepts_writes() {
     play(|world, leader, [a, b]| {
         world.fill_disk(a, Space::AlmostFull);
@@ -57,6 +60,7 @@ fn a_slow_leader_stays_if_no_faster_voter_accepts_writes() {
 
 /// "Whoever campaigns first is as good as the voter that won the commit probe."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_slow_leader_is_replaced_by_one_of_the_fastest_voters() {
     fn script<const N: usize>(world: &mut World, leader: HostId, followers: [HostId; N]) {
         world.slow_disk(followers[0], 40);
@@ -70,6 +74,7 @@ fn a_slow_leader_is_replaced_by_one_of_the_fastest_voters() {
 
 /// "A new leader can measure at once."
 #[test]
+#[ignore = "run by tests/run long"]
 fn the_successor_of_a_leader_that_is_removed_does_not_refuse_the_removal() {
     play(|world, leader, [at, .., slow]: [HostId; 4]| {
         world.is_idle = true;
@@ -85,6 +90,7 @@ fn the_successor_of_a_leader_that_is_removed_does_not_refuse_the_removal() {
 
 /// "A member with a slow disk waits longer before it campaigns."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_named_voter_is_elected_although_its_disk_is_slower() {
     play(|world, leader, [.., named]: [HostId; 4]| {
         world.is_idle = true;
@@ -99,6 +105,7 @@ fn a_named_voter_is_elected_although_its_disk_is_slower() {
 
 /// "A leader reports the last acknowledgement that it has ever received."
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_is_elected_again_blames_only_the_dead_member() {
     play(|world, former, [dying, .., distant]: [HostId; 4]| {
         (0..5).for_each(|host| world.break_link(distant, host, LinkFault::Delay(100)));

@@ -35,6 +35,7 @@ impl World {
 
 /// Both histories begin with an election between the restored members, so their terms are equal.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_returns_to_a_restored_majority_waits_for_the_operator() {
     play_idle(|world, _, _| {
         (0..3).for_each(|host| world.crash(host));
@@ -66,6 +67,7 @@ fn a_member_that_returns_to_a_restored_majority_waits_for_the_operator() {
 
 /// The new leader was never restored, so the former leader accepts its connections, and is offered its snapshot.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
     play_idle(|world, former, [restored, behind]| {
         world.crash(behind);
@@ -139,11 +141,13 @@ fn revert_machine(is_leader: bool, later_life: impl Fn(&mut KnownPeer)) {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_that_is_reverted_to_before_a_restart_starts_over_alone() {
     revert_machine(true, |record| record.boot_id += 1);
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_follower_that_is_reverted_without_a_restart_is_noticed() {
     revert_machine(false, |record| record.next_index += 1_000);
 }

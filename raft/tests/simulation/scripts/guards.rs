@@ -25,6 +25,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_runs_or_returns_in_time_is_not_replaced_by_a_namesake() {
     play_idle(|world, leader, [original, _]| {
         world.start_namesake(original);
@@ -47,6 +48,7 @@ fn a_member_that_runs_or_returns_in_time_is_not_replaced_by_a_namesake() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn only_a_stopped_member_is_moved_and_only_to_a_free_address() {
     play_idle(|world, leader, [stopped, running]| {
         world.crash(stopped);
@@ -69,6 +71,7 @@ fn only_a_stopped_member_is_moved_and_only_to_a_free_address() {
 
 /// Four of five voters would work, so the check of the quorum alone would allow the promotion.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_learner_that_gets_no_entries_after_it_has_caught_up_is_not_promoted() {
     play(|world, leader, [_, _, _]| {
         world.is_idle = true;
@@ -89,6 +92,7 @@ fn a_learner_that_gets_no_entries_after_it_has_caught_up_is_not_promoted() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn of_two_concurrent_removals_the_second_is_judged_after_the_first() {
     play(|world, leader, [a, b, _]| {
         world.min_voters = 3;
@@ -109,6 +113,7 @@ fn of_two_concurrent_removals_the_second_is_judged_after_the_first() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_transfer_without_an_election_is_no_success() {
     play_idle(|world, leader, [a, b]| {
         let (index, to) = (world.last_log_index(leader), Some(name(a)));
@@ -127,6 +132,7 @@ fn a_transfer_without_an_election_is_no_success() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_does_not_step_down_for_a_transferee_that_falls_behind() {
     play_idle(|world, _, [leader, transferee]| {
         let transfer = |to| MembershipChange::TransferLeader { to: Some(name(to)) };
@@ -149,6 +155,7 @@ fn a_leader_does_not_step_down_for_a_transferee_that_falls_behind() {
 
 /// Only the leaving member has the joint configuration, so no other member can win the election.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_is_elected_during_its_removal_hands_over_instead_of_removing_itself() {
     play(|world, leader, [leaving, a, b]| {
         world.is_idle = true;
@@ -169,6 +176,7 @@ fn a_member_that_is_elected_during_its_removal_hands_over_instead_of_removing_it
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_transfer_that_another_member_wins_is_no_success() {
     play_idle(|world, leader, [transferee, other]| {
         let (index, to) = (world.last_log_index(leader), Some(name(transferee)));
@@ -183,6 +191,7 @@ fn a_transfer_that_another_member_wins_is_no_success() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_leader_without_a_successor_is_not_removed_even_by_force() {
     play_idle(|world, leader, followers| {
         for host in followers {
@@ -196,6 +205,7 @@ fn a_leader_without_a_successor_is_not_removed_even_by_force() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_change_that_has_to_wait_for_a_slow_one_is_repeated_and_not_refused() {
     play_idle(|world, leader, followers| {
         for host in followers {
@@ -210,6 +220,7 @@ fn a_change_that_has_to_wait_for_a_slow_one_is_repeated_and_not_refused() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_replacement_that_loses_its_disk_too_leaves_no_learner_behind() {
     play_idle(|world, leader, [original, _]| {
         world.stop(original);

@@ -7,6 +7,7 @@ use crate::faults::LinkFault;
 use crate::properties::RECOVERY_TIMEOUT;
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
     play_idle(|world, _, _| {
         for from in 0..3 {
@@ -26,6 +27,7 @@ fn writes_go_on_over_the_old_connections_of_an_idle_cluster() {
 
 /// A packet that never arrives blocks its connection for good, even after the link is repaired.
 #[test]
+#[ignore = "run by tests/run long"]
 fn dead_connections_are_dropped() {
     play(|world, leader, [follower, other]| {
         for peer in [leader, other] {
@@ -40,6 +42,7 @@ fn dead_connections_are_dropped() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn handovers_raise_no_false_alarm() {
     play(|world, leader, [a, b]| {
         for transferee in [a, b, leader] {

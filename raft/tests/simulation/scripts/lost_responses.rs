@@ -43,6 +43,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn each_change_of_the_members_succeeds() {
     play_idle(|world, leader, [at, _]| {
         for (id, silence) in (4..).zip(SILENCES) {
@@ -56,6 +57,7 @@ fn each_change_of_the_members_succeeds() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_transfer_takes_one_election() {
     play_idle(|world, _, _| {
         for silence in SILENCES {
@@ -73,6 +75,7 @@ fn a_transfer_takes_one_election() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_removal_is_not_repeated_for_a_namesake_at_the_next_leader() {
     play_idle(|world, leader, [at, other]| {
         world.change(leader, add(3, 3)).unwrap();
@@ -86,6 +89,7 @@ fn a_removal_is_not_repeated_for_a_namesake_at_the_next_leader() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_receives_no_entries_learns_of_the_removal_from_the_leader() {
     play_idle(|world, leader, [at, _]| {
         world.hosts[at].expected_error = Some(REMOVED_ERROR);
@@ -97,6 +101,7 @@ fn a_member_that_receives_no_entries_learns_of_the_removal_from_the_leader() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_refusal_is_reported_only_if_nothing_has_changed() {
     play_idle(|world, leader, [at, other]| {
         let response = world.lose_response(at, remove(other, false));

@@ -27,6 +27,7 @@ pub fn remove(host: HostId, force: bool) -> MembershipChange {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_joins_only_once_it_is_announced() {
     play(|world, _, [at, other]| {
         world.start(3);
@@ -54,6 +55,7 @@ fn a_member_joins_only_once_it_is_announced() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
     play_idle(|world, leader, followers| {
         let undecided = world.request_change(leader, add(3, 3));
@@ -71,6 +73,7 @@ fn a_change_that_is_in_the_log_but_undecided_has_an_unknown_outcome() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn an_addition_whose_response_is_lost_is_not_refused_after_the_member_has_joined() {
     play(|world, leader, [at, other, ..]: [HostId; 4]| {
         let added = world.request_change(at, add(5, 5));
@@ -87,6 +90,7 @@ fn an_addition_whose_response_is_lost_is_not_refused_after_the_member_has_joined
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
     play_idle(|world, leader, followers| {
         world.change(leader, add(3, 3)).unwrap();
@@ -110,6 +114,7 @@ fn a_new_member_does_not_rely_on_an_admission_that_is_rolled_back() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_has_seen_only_the_announcement_of_its_leader_follows_it() {
     play_idle(|world, leader, [absent, _]| {
         world.change(leader, add(3, 3)).unwrap();
@@ -133,6 +138,7 @@ fn a_member_that_has_seen_only_the_announcement_of_its_leader_follows_it() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn any_member_can_be_removed_and_its_id_is_not_reused() {
     play_idle(|world, leader, [follower, last]| {
         let reason = world.rejection(last, remove(follower, false));
@@ -158,6 +164,7 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_dead_member_that_was_replaced_exits_when_it_returns() {
     play(|world, leader, [dead, _]| {
         world.stop(dead);
@@ -175,6 +182,7 @@ fn a_dead_member_that_was_replaced_exits_when_it_returns() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_new_machine_is_not_blamed_for_the_disk_of_its_namesake() {
     play(|world, _, [old, _]| {
         world.slow_disk(old, 900);
@@ -187,6 +195,7 @@ fn a_new_machine_is_not_blamed_for_the_disk_of_its_namesake() {
 /// After the guard's measurement, a removal writes the joint configuration, the new voters, the registry's record and
 /// the new members. Only the first and the third of these entries show that a removal is in progress.
 #[test]
+#[ignore = "run by tests/run long"]
 fn the_next_leader_completes_a_removal_that_its_log_shows() {
     for entries in [1, 3] {
         play(|world, leader, [leaving, other, _]| {

@@ -13,6 +13,7 @@ use crate::{check, seeds};
 const EXCESSIVE_ROUND_TRIP: u64 = 280;
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn three_regions_accept_every_write() {
     check(seeds(1), || {
         World::in_regions(3, 3, MAX_ROUND_TRIP).require_steady_service();
@@ -20,6 +21,7 @@ fn three_regions_accept_every_write() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn five_regions_replace_their_leader_in_one_election() {
     check(seeds(1), || {
         World::in_regions(5, 5, MAX_ROUND_TRIP).require_failover();
@@ -27,6 +29,7 @@ fn five_regions_replace_their_leader_in_one_election() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn leadership_moves_to_the_region_of_the_minority() {
     check(seeds(1), || {
         let mut world = World::in_regions(5, 2, MAX_ROUND_TRIP);
@@ -36,6 +39,7 @@ fn leadership_moves_to_the_region_of_the_minority() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_newcomer_that_is_too_distant_from_any_voter_is_not_promoted() {
     for is_leader_distant in [true, false] {
         play_idle(|world, leader, [follower, _]| {
@@ -51,6 +55,7 @@ fn a_newcomer_that_is_too_distant_from_any_voter_is_not_promoted() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_voter_that_is_too_distant_from_the_leader_is_no_spare() {
     play(|world, leader, [distant, healthy, _, _]| {
         world

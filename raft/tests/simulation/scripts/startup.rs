@@ -8,6 +8,7 @@ use crate::{check, seeds};
 
 /// If the bootstrapping member campaigns before its peers can vote, it needs a second election.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_fresh_cluster_needs_one_election() {
     check(seeds(3), || {
         let mut world = World::new(Settings::with_voters(3));
@@ -18,6 +19,7 @@ fn a_fresh_cluster_needs_one_election() {
 
 /// The ports of a paused process accept connections, so only a timeout ends a handshake.
 #[test]
+#[ignore = "run by tests/run long"]
 fn a_member_that_restarts_among_silent_peers_serves_its_registry_within_three_seconds() {
     play_idle(|world, leader, [restarted, other]| {
         world.commit(restarted, &create_topic("orders"));

@@ -34,6 +34,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn members_whose_clocks_differ_by_minutes_agree_on_the_time() {
     play_idle(|world, leader, [early, late]| {
         let require_true_time = |world: &mut World| {
@@ -55,6 +56,7 @@ fn members_whose_clocks_differ_by_minutes_agree_on_the_time() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn the_time_does_not_go_back_when_all_members_restart_with_late_clocks() {
     play_idle(|world, leader, _| {
         let before = world.cluster_time(leader);
@@ -68,6 +70,7 @@ fn the_time_does_not_go_back_when_all_members_restart_with_late_clocks() {
 }
 
 #[test]
+#[ignore = "run by tests/run long"]
 fn downtime_of_the_cluster_does_not_count_towards_the_retention() {
     play_idle(|world, _, _| {
         (0..3).for_each(|host| world.start_with(host, set_retention));
@@ -88,6 +91,7 @@ fn downtime_of_the_cluster_does_not_count_towards_the_retention() {
 /// A read-only member cannot commit the registration that would keep the topic, and the leader has no other way to
 /// learn of it.
 #[test]
+#[ignore = "run by tests/run long"]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
 fn no_name_is_removed_while_any_member_is_read_only() {
     play_idle(|world, healthy, [full, other]| {

@@ -8,7 +8,7 @@ use serde_json::Value;
 const INTRODUCTION: &str = "\
 # HTTP API
 
-<!-- Generated from the source. To regenerate: RENEW=1 cargo dev-test --lib openapi -->
+<!-- Generated from the source. To regenerate: RENEW=1 cargo test --lib openapi -->
 
 You can send any request to any member. The OpenAPI document at `GET /openapi.json` describes every argument and every field
 of the responses, and you can generate a client from it.

@@ -16,7 +16,7 @@ use super::cluster::{MEMBERS, Node};
 use super::nsqd::{Fault, producer_id};
 use super::world::{FIRST_CHANNEL, State, World};
 
-const DEFAULT_SEED_COUNT: u64 = 60;
+const DEFAULT_SEED_COUNT: u64 = 20;
 const ACTIONS: usize = 25;
 const TOPICS: [&str; 3] = ["orders", "mails", "logs"];
 
