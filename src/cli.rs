@@ -31,6 +31,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use futures_util::future::LocalBoxFuture;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::client::credentials::NsqdTlsArgs;
@@ -83,7 +84,12 @@ impl ParsedCommand {
     ///
     /// # Errors
     /// The error that stopped the command; its kind determines the program's exit status.
-    pub async fn run(self) -> std::result::Result<ExitCode, CliError> {
+    pub fn run(self) -> LocalBoxFuture<'static, std::result::Result<ExitCode, CliError>> {
+        // Boxed for the same reason as in `server::run`.
+        Box::pin(self.dispatch())
+    }
+
+    async fn dispatch(self) -> std::result::Result<ExitCode, CliError> {
         match *self.0 {
             Command::Status(command) => cluster::run_status(command).await?,
             Command::Registry(command) => registry::run(command).await?,

@@ -16,6 +16,7 @@ pub(crate) mod systemd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use raftlookupd_raft::{Networks, NodeHandle, StartupStatus, Tasks, registration_timeout};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -59,8 +60,9 @@ const OLD_REGISTRY_DELAY: Duration = NO_REGISTRY_DELAY.saturating_sub(Duration::
 ///
 /// # Errors
 /// Why the member could not start, or cannot continue.
-pub async fn run(config: Config, log: Log, stop: CancellationToken) -> Result<()> {
-    run_with(config, log, stop, Tasks::default()).await
+pub fn run(config: Config, log: Log, stop: CancellationToken) -> LocalBoxFuture<'static, Result<()>> {
+    // The code of an unboxed future is compiled where it is polled, and there once for each codegen unit that uses it.
+    Box::pin(run_with(config, log, stop, Tasks::default()))
 }
 
 /// Runs a member, which supervises these tasks together with its own.

@@ -5,6 +5,7 @@ use std::any::type_name;
 use std::collections::HashMap;
 use std::future::pending;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::{Id, JoinSet};
 
@@ -27,8 +28,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let id = self.running.spawn_on(task, runtime).id();
-        self.names.insert(id, type_name::<F>());
+        self.spawn_boxed(type_name::<F>(), Box::pin(task), runtime);
     }
 
     /// Starts a task that may end when its work is done, but must not panic.
@@ -36,11 +36,17 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let spawned = self.running.spawn(async {
+        let task = Box::pin(async {
             task.await;
             pending::<()>().await;
         });
-        self.names.insert(spawned.id(), type_name::<F>());
+        self.spawn_boxed(type_name::<F>(), task, &Handle::current());
+    }
+
+    /// Takes a box, because tokio's code for a task is compiled again for each type of future.
+    fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, ()>, runtime: &Handle) {
+        let id = self.running.spawn_on(task, runtime).id();
+        self.names.insert(id, name);
     }
 
     /// Aborts all tasks, and waits until they have ended.
