@@ -179,7 +179,7 @@ fn encode_connections(
     encoder.gauge_by_label(
         "nsqlookup_connections_limit",
         "Limit of open connections by interface; at the limit, the clients with the most connections are \
-         disconnected first",
+         disconnected first. The limit for HTTP includes the connections that no nsqd uses",
         "interface",
         limiter().map(|(name, limiter)| (name, limiter.limit())),
     );

@@ -60,7 +60,11 @@ const OLD_REGISTRY_DELAY: Duration = NO_REGISTRY_DELAY.saturating_sub(Duration::
 ///
 /// # Errors
 /// Why the member could not start, or cannot continue.
-pub fn run(config: Config, log: Log, stop: CancellationToken) -> LocalBoxFuture<'static, Result<()>> {
+pub fn run(
+    config: Config,
+    log: Log,
+    stop: CancellationToken,
+) -> LocalBoxFuture<'static, Result<()>> {
     // The code of an unboxed future is compiled where it is polled, and there once for each codegen unit that uses it.
     Box::pin(run_with(config, log, stop, Tasks::default()))
 }
@@ -213,15 +217,13 @@ impl Member {
         log: Log,
     ) -> Result<(TcpState, AppState)> {
         let (config, metrics, owner) = (&self.config, &self.metrics, &self.owner);
-        let tcp_limiter = ConnectionLimiter::with_config(limiter_config(
-            "TCP",
-            limits.tcp,
-            config,
-            &config.tcp_allow,
-        ));
         let http_limiter = ConnectionLimiter::with_config(LimiterConfig {
             has_idle_connections: true,
             ..limiter_config("HTTP", limits.http, config, &config.http_allow)
+        });
+        let tcp_limiter = ConnectionLimiter::with_config(LimiterConfig {
+            borrower: Some(http_limiter.clone()),
+            ..limiter_config("TCP", limits.tcp, config, &config.tcp_allow)
         });
         let tcp_address = local_address(&listeners.tcp)?;
         let http_port = listeners.http.port()?;
@@ -374,6 +376,7 @@ fn limiter_config(
             .map(|limit| limit.try_into().unwrap_or(usize::MAX)),
         allowlist: allowed.clone(),
         has_idle_connections: false,
+        borrower: None,
     }
 }
 

@@ -1,6 +1,9 @@
 //! Accepts connections for the V1 and HTTP interfaces, up to a limit that clients share fairly.
 //!
 //! `fair_share` (PURE) counts each client's connections, and decides which one to evict when the limit is reached.
+//!
+//! Most open files are reserved for nsqds, but consumers are usually far more. So HTTP borrows the slots that the V1
+//! interface does not use, and gives one back for each new nsqd.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,24 +16,15 @@ use crate::net::fair_share::{AdmitDecision, ClientUsage, FairShare};
 use parking_lot::Mutex;
 use raftlookupd_raft::{LogRateLimiter, Networks};
 use rustix::io::Errno;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
+/// Bounds the memory for connections, however many files may be open.
+pub(crate) const MAX_CONNECTIONS_PER_INTERFACE: usize = 16_384;
+
 /// Delay after an accept has failed because file descriptors or memory ran out.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
-
-/// Detects the machine of a silent client as dead within a minute.
-const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(30))
-    .with_interval(Duration::from_secs(10))
-    .with_retries(3);
-
-/// Detects a dead machine while sent data is unacknowledged. Linux sends no keep-alives then, and would give up only
-/// after a quarter of an hour.
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Of consecutive accept errors, only one in this many is logged.
 const ERRORS_PER_LOG_LINE: u64 = 50;
@@ -100,9 +94,6 @@ pub(crate) async fn accept_loop(
                 let Some((stream, remote, slot)) = accepted else {
                     continue;
                 };
-                if let Err(error) = set_options(&stream) {
-                    tracing::debug!(%remote, %error, "cannot set the options of a connection");
-                }
                 let permit = ConnectionPermit {
                     slot: Some(slot),
                     _open: open.clone(),
@@ -125,14 +116,6 @@ pub(crate) async fn accept_loop(
     drop(open);
     // Always `None`, because no message is sent.
     let _ = all_ended.recv().await;
-}
-
-fn set_options(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
-    socket.set_tcp_nodelay(true)?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    socket.set_tcp_keepalive(&TCP_KEEPALIVE)
 }
 
 /// Whether an accept error concerns only the new connection, so that the next one can be accepted at once.
@@ -176,6 +159,9 @@ const MAX_YIELDS: usize = 3;
 /// so a flood could otherwise keep all other clients in the backlog.
 const IDLE_WAIT_PERIOD: Duration = Duration::from_secs(1);
 
+/// How many borrowed slots may still be in use by connections that were told to end.
+const MAX_ENDING_CONNECTIONS: usize = 16;
+
 /// What is left of the time for which new connections may wait for an idle one.
 #[derive(Debug)]
 struct IdleWaitBudget {
@@ -209,6 +195,8 @@ pub(crate) struct LimiterConfig {
     pub(crate) allowlist: Option<Networks>,
     /// Whether connections become idle after each request, as HTTP's do. Otherwise, they are in use until they end.
     pub(crate) has_idle_connections: bool,
+    /// The interface that may use the slots that are free here, in addition to its own.
+    pub(crate) borrower: Option<ConnectionLimiter>,
 }
 
 #[derive(Debug)]
@@ -217,6 +205,8 @@ struct LimiterState {
     fair_share: Mutex<FairShare<Arc<Notify>>>,
     /// Wakes the next waiting connection when another has ended, or has become idle.
     freed: Notify,
+    /// Wakes the interface that waits for a slot which it has lent to this one.
+    returned: Notify,
     idle_wait: Mutex<IdleWaitBudget>,
     evicted: AtomicU64,
     refused: AtomicU64,
@@ -244,16 +234,18 @@ impl ConnectionLimiter {
             max_per_client: None,
             allowlist: None,
             has_idle_connections: false,
+            borrower: None,
         })
     }
 
     pub(crate) fn with_config(limits: LimiterConfig) -> ConnectionLimiter {
         let max_per_client = limits.max_per_client.unwrap_or(usize::MAX);
         let fair_share = FairShare::new(limits.max_connections, max_per_client);
-        ConnectionLimiter(Arc::new(LimiterState {
+        let state = LimiterState {
             limits,
             fair_share: Mutex::new(fair_share),
             freed: Notify::new(),
+            returned: Notify::new(),
             idle_wait: Mutex::new(IdleWaitBudget {
                 period_start: Instant::now(),
                 spent: Duration::ZERO,
@@ -262,11 +254,14 @@ impl ConnectionLimiter {
             refused: AtomicU64::default(),
             not_allowed: AtomicU64::default(),
             log_limiter: LogRateLimiter::default(),
-        }))
+        };
+        state.lend_free_slots();
+        ConnectionLimiter(Arc::new(state))
     }
 
+    /// The current limit, which includes borrowed slots.
     pub(crate) fn limit(&self) -> usize {
-        self.0.limits.max_connections
+        self.0.fair_share.lock().limit()
     }
 
     pub(crate) fn open_count(&self) -> usize {
@@ -343,7 +338,12 @@ impl ConnectionLimiter {
         };
         // HTTP and HTTPS share the slots: the other listener may be waiting for the same eviction.
         self.0.freed.notify_one();
-        connection_id.map(|connection_id| self.new_slot(client, connection_id, evicted))
+        let slot = self.new_slot(client, connection_id?, evicted);
+        if let Some(borrower) = &self.0.limits.borrower {
+            self.0.lend_free_slots();
+            borrower.0.return_excess().await;
+        }
+        Some(slot)
     }
 
     /// Like [`Self::acquire`], but does not wait or check the allowlist. The limit may be exceeded until the evicted
@@ -408,6 +408,37 @@ impl LimiterState {
         }
     }
 
+    /// Sets the limit of the borrower, if there is one.
+    fn lend_free_slots(&self) {
+        let Some(ConnectionLimiter(borrower)) = &self.limits.borrower else {
+            return;
+        };
+        // The lock is held until the limit is set, so that an older count cannot overwrite a newer one.
+        let own = self.fair_share.lock();
+        let free = own.limit().saturating_sub(own.open_count());
+        let limit = (borrower.limits.max_connections + free).min(MAX_CONNECTIONS_PER_INTERFACE);
+        borrower.fair_share.lock().set_limit(limit);
+    }
+
+    /// Closes connections until the limit holds again.
+    async fn return_excess(&self) {
+        // A busy connection takes a moment to end, which must not hold up each nsqd of a fleet. But the files that such
+        // connections still have come out of the reserve, so they must be few.
+        let max_ending = MAX_ENDING_CONNECTIONS.min(self.limits.max_connections / 8);
+        loop {
+            let (decision, excess) = {
+                let mut fair_share = self.fair_share.lock();
+                let excess = fair_share.open_count().saturating_sub(fair_share.limit());
+                (fair_share.evict_excess(Instant::now()), excess)
+            };
+            match decision {
+                Some(decision) => self.signal_eviction(&decision),
+                None if excess > max_ending => self.returned.notified().await,
+                None => return,
+            }
+        }
+    }
+
     /// Waits until a connection may have ended or become idle. Returns `false` if the time for that is used up.
     async fn wait_for_idle(&self) -> bool {
         let started_at = Instant::now();
@@ -423,7 +454,7 @@ impl LimiterState {
     fn log_full(&self, consequence: &str) {
         if self.log_limiter.allows("full") {
             tracing::warn!(
-                most = self.limits.max_connections,
+                most = self.fair_share.lock().limit(),
                 "{}: connection limit reached, new connections {consequence}; to allow more, raise the limit of open files",
                 self.limits.interface
             );
@@ -457,7 +488,8 @@ impl LimiterState {
     fn log_heaviest(&self, heaviest: ClientUsage) {
         let reason = "connection limit reached, closing unused connections, then connections of the client that has \
                       the most";
-        self.log_denied(heaviest, Some(self.limits.max_connections), reason);
+        let limit = self.fair_share.lock().limit();
+        self.log_denied(heaviest, Some(limit), reason);
     }
 }
 
@@ -498,12 +530,17 @@ impl Drop for Slot {
             .fair_share
             .lock()
             .remove(self.client, self.connection_id);
+        self.limiter.lend_free_slots();
         self.limiter.freed.notify_one();
+        self.limiter.returned.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -518,24 +555,6 @@ mod tests {
         ] {
             assert_eq!(is_connection_error(&error.into()), expected, "{error}");
         }
-    }
-
-    #[tokio::test]
-    async fn accepted_sockets_have_keepalive_and_user_timeout() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let limiter = ConnectionLimiter::new("TCP", 1);
-        let stop = CancellationToken::new();
-        let serve = |stream: TcpStream, _, _| {
-            let socket = SockRef::from(&stream);
-            #[cfg(target_os = "linux")]
-            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-            assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
-            stop.cancel();
-        };
-        let accepted = accept_loop("TCP", listener, &limiter, stop.clone(), serve);
-        let (client, ()) = tokio::join!(TcpStream::connect(address), accepted);
-        client.unwrap();
     }
 
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -559,6 +578,58 @@ mod tests {
         assert_eq!(limiter.denied_counts()[1], ("refused", 1));
     }
 
+    fn lender(max_connections: usize, borrower: &ConnectionLimiter) -> ConnectionLimiter {
+        ConnectionLimiter::with_config(LimiterConfig {
+            interface: "TCP",
+            max_connections,
+            max_per_client: None,
+            allowlist: None,
+            has_idle_connections: false,
+            borrower: Some(borrower.clone()),
+        })
+    }
+
+    #[tokio::test]
+    async fn only_a_few_nsqds_are_admitted_before_their_slots_are_back() {
+        let http = ConnectionLimiter::new("HTTP", 200);
+        let tcp = lender(100, &http);
+        let _consumers = Vec::from_iter((0..300).map(|_| http.try_acquire(CLIENT).unwrap()));
+        let admitted = std::iter::from_fn(|| tcp.acquire(CLIENT).now_or_never().flatten());
+        assert_eq!(Vec::from_iter(admitted).len(), MAX_ENDING_CONNECTIONS);
+    }
+
+    #[tokio::test]
+    async fn lent_slots_are_taken_back_from_idle_connections_first() {
+        let http = ConnectionLimiter::new("HTTP", 1);
+        let tcp = lender(2, &http);
+        let mut consumers = Vec::new();
+        for _ in 0..3 {
+            consumers.push(http.try_acquire(CLIENT).unwrap());
+        }
+        consumers.iter().for_each(Slot::mark_used);
+        consumers[1].mark_idle();
+        let mut nsqds = Vec::new();
+        // The idle connection makes room, and then the newest of the busy ones.
+        for displaced in [0, 1] {
+            let (mut nsqd, consumer) = (pin!(tcp.acquire(CLIENT)), consumers.remove(1));
+            assert!(
+                nsqd.as_mut().now_or_never().is_none(),
+                "the file is still open"
+            );
+            assert!(consumer.evicted().now_or_never().is_some());
+            drop(consumer);
+            nsqds.push(nsqd.now_or_never().flatten().unwrap());
+            assert_eq!(http.denied_counts()[0], ("displaced", displaced));
+        }
+        assert!(
+            consumers[0].evicted().now_or_never().is_none(),
+            "its slot is not borrowed"
+        );
+        assert_eq!(http.limit(), 1);
+        drop(nsqds);
+        assert_eq!(http.limit(), 3);
+    }
+
     #[tokio::test]
     async fn a_port_full_of_requests_waits_briefly_for_one_to_end_and_then_refuses() {
         let limiter = ConnectionLimiter::with_config(LimiterConfig {
@@ -567,6 +638,7 @@ mod tests {
             max_per_client: None,
             allowlist: None,
             has_idle_connections: true,
+            borrower: None,
         });
         let first = limiter.acquire(CLIENT).await.unwrap();
         first.mark_used();

@@ -82,6 +82,14 @@ impl<T> FairShare<T> {
         self.open
     }
 
+    pub(super) fn limit(&self) -> usize {
+        self.max_connections
+    }
+
+    pub(super) fn set_limit(&mut self, max_connections: usize) {
+        self.max_connections = max_connections;
+    }
+
     /// Decides whether to admit a new connection.
     pub(super) fn admit(&mut self, client: IpAddr, handle: T, now: Instant) -> AdmitDecision<T> {
         match self.admit_without_harm(client, handle, now) {
@@ -110,6 +118,10 @@ impl<T> FairShare<T> {
         if self.evicted > 0 {
             return AdmitDecision::WaitForEviction;
         }
+        self.make_room_without_harm(now)
+    }
+
+    fn make_room_without_harm(&mut self, now: Instant) -> AdmitDecision<T> {
         if let Some(heaviest) = self.unused.heaviest()
             && self.has_overdue_request(heaviest.client, now)
         {
@@ -117,6 +129,27 @@ impl<T> FairShare<T> {
         }
         self.close_idle(self.idle.longest())
             .unwrap_or(AdmitDecision::Full)
+    }
+
+    /// Picks a connection to close while more would stay open than a lowered limit allows.
+    pub(super) fn evict_excess(&mut self, now: Instant) -> Option<AdmitDecision<T>> {
+        if self.open.saturating_sub(self.evicted) <= self.max_connections {
+            return None;
+        }
+        Some(match self.make_room_without_harm(now) {
+            // The slot belongs to another interface, which must not wait for a request to end.
+            AdmitDecision::Full => match self.unused.heaviest() {
+                Some(heaviest) => self.evict_unused(heaviest),
+                None => {
+                    // The newest connection has borrowed the slot. An older one may be a watch or a backup.
+                    let heaviest = self.used.heaviest()?;
+                    let newest = self.used.ids(heaviest.client).max()?;
+                    let handle = self.used.remove(heaviest.client, newest);
+                    self.evict(handle, heaviest)
+                }
+            },
+            decision => decision,
+        })
     }
 
     fn close_idle(&mut self, idle: Option<(IpAddr, u64)>) -> Option<AdmitDecision<T>> {

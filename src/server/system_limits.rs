@@ -17,6 +17,7 @@ use raftlookupd_raft::storage::panics::panic_message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::{Error, Result};
+use crate::net::accept::MAX_CONNECTIONS_PER_INTERFACE;
 
 /// The most threads that serve the clients of a member, whatever the number of processors. A container's limit of
 /// tasks does not grow with the machine.
@@ -126,9 +127,6 @@ pub fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// At this limit, the client with the most connections loses one.
-const MAX_CONNECTIONS_PER_INTERFACE: u64 = 16_384;
-
 /// An eighth of the file descriptors, within these bounds, is reserved for the store, listeners and outgoing
 /// connections.
 const MIN_RESERVED_FILES: u64 = 32;
@@ -150,7 +148,7 @@ const MAX_VISITS: u64 = 128;
 pub struct ConnectionLimits {
     /// For nsqds, which stay connected.
     pub tcp: usize,
-    /// For consumers, which connect briefly.
+    /// For consumers, which also get the slots that no nsqd uses.
     pub http: usize,
     /// For other members.
     pub peers: usize,
@@ -186,8 +184,11 @@ fn connection_limits(files: u64, has_repairs: bool) -> ConnectionLimits {
         0
     };
     let free = free.saturating_sub(visits);
-    let share =
-        |part: u64| usize::try_from(part.clamp(1, MAX_CONNECTIONS_PER_INTERFACE)).unwrap_or(1);
+    let share = |part: u64| {
+        usize::try_from(part)
+            .unwrap_or(usize::MAX)
+            .clamp(1, MAX_CONNECTIONS_PER_INTERFACE)
+    };
     ConnectionLimits {
         tcp: share(free / 4 * 3),
         http: share(free / 4),
