@@ -50,7 +50,7 @@ jobs:
         if: ${{ !cancelled() }}
         run: >-
           SIM_SEEDS=300 cargo test --release --locked --package raftlookupd-raft --test simulation --
-          --include-ignored does_no_harm repair_completes across_regions
+          --include-ignored does_no_harm repair_completes across_regions accepted_timing
       - name: Scripts
         if: ${{ !cancelled() }}
         run: "SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"

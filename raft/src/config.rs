@@ -70,7 +70,7 @@ pub struct MemberConfig {
     pub max_peer_connections: usize,
     /// The networks that may connect to the peer interface; `None` for all.
     pub peer_allow: Option<Networks>,
-    /// Interval between leader heartbeats.
+    /// The longest interval between leader heartbeats that the operator wants. The leader may use a shorter one.
     pub heartbeat_interval: Duration,
     /// The upper bound is the leader lease: after this time without a message from the leader, the followers may elect
     /// another one. A leader without a quorum counts as lost after three times the lower bound.
@@ -126,12 +126,16 @@ impl UnusableFiles {
 }
 
 impl MemberConfig {
+    pub(crate) fn effective_heartbeat_interval(&self) -> Duration {
+        crate::timing::heartbeat_interval(self.heartbeat_interval, &self.election_timeout)
+    }
+
     pub(crate) fn openraft_config(&self) -> Result<Arc<openraft::Config>> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let lease = millis(self.election_timeout.end);
         let config = openraft::Config {
             cluster_name: "raftlookupd".into(),
-            heartbeat_interval: millis(self.heartbeat_interval),
+            heartbeat_interval: millis(self.effective_heartbeat_interval()),
             // `ElectionPolicy` starts all elections, so these two values have only side effects: openraft drops a vote
             // response that takes longer than the minimum, and uses the maximum as the leader lease.
             enable_elect: false,

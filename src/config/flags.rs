@@ -228,7 +228,8 @@ pub struct Config {
     #[arg(long, value_name = "on|off", help_heading = TIMING_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "off", action = ArgAction::Set)]
     pub(crate) read_lease: bool,
-    /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals (default 100ms)
+    /// base interval for Raft heartbeats; the leader sends a heartbeat every 1.5 intervals. A value above 500ms only
+    /// lengthens the default --election-timeout (default 100ms)
     #[arg(long, value_name = "duration", help_heading = TIMING_HEADING, value_parser = parse_duration_with_days)]
     pub(super) heartbeat_interval: Option<Duration>,
     /// election timeout as MIN..MAX. Followers elect a new leader after MAX without a heartbeat, or slightly later if

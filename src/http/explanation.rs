@@ -151,10 +151,16 @@ impl ExplainedProducer {
         context: &ExplainContext,
     ) -> ExplainedProducer {
         let is_hidden = pending.omits(&explanation.producer);
-        let summary = if is_hidden {
-            let address = address_of(&explanation.producer);
-            let member = context.member_name(context.local_member);
-            let reason = if pending.disconnected.contains(&explanation.producer) {
+        let is_disconnected = pending.disconnected.contains(&explanation.producer);
+        let address = address_of(&explanation.producer);
+        let member = context.member_name(context.local_member);
+        let summary = if is_disconnected && explanation.ended.is_some() {
+            format!(
+                "{address} is not listed for {topic}: it has closed its last connection to a member, and {member} \
+                 cannot confirm that it is still connected to any other"
+            )
+        } else if is_hidden {
+            let reason = if is_disconnected {
                 format!("it has closed its last connection to {member}")
             } else {
                 format!("{member} knows that it no longer has the topic")

@@ -32,7 +32,7 @@
 //! |---|---|
 //! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
 //! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
-//! | Is an nsqd hidden although the registry lists it? | `has_uncommitted_disconnect` and `is_hidden` in `outage/wanted` |
+//! | Is an nsqd hidden although the registry lists it? | `is_disconnected` and `is_hidden` in `outage/wanted` |
 //! | What does a session's first PING remove? | `ping` in `commands`, and `withdraw_absent_topics` in `tick` |
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
@@ -56,7 +56,9 @@
 //!   nsqd's first PING here, or until the timeout. If no member has a session of the nsqd, they are
 //!   kept for its grace period (`grace_period`), unless a member has seen it disconnect.
 //! - nsqd registers all its topics before its first PING. So a PING counts as an UNREGISTER of each topic that no session
-//!   here wants, and that only members which have been absent since then claim.
+//!   here wants, and that only absent members claim.
+//! - A close at any member counts until a member hears from the nsqd again. So a PING repeats the `Attach` if the registry
+//!   shows a close, and costs no commit otherwise.
 //! - A command gets `OK` once its change is committed, or once a barrier has proven that the change is recorded
 //!   already. Otherwise the command gets `E_UNAVAILABLE`, and the name stays wanted. With `--nsqd-ack=receipt`, it gets
 //!   `OK` at once, and HTTP requests wait instead.

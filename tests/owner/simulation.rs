@@ -11,8 +11,8 @@
 //!   periodic checks never find anything to repair.
 //! - Names that every present member has withdrawn are removed in time. A running nsqd loses no
 //!   name that it has not unregistered, unless its sessions have ended at all present members.
-//! - An nsqd is unlisted within seconds once a member has seen its last connection close, unless a member that can
-//!   commit still has one ([`stops`]).
+//! - A close counts until a member hears from the nsqd again. While it counts, only a member that can commit keeps the
+//!   nsqd listed ([`stops`]).
 //! - Any other nsqd that has stopped is unlisted within a minute, unless a member that is away holds it.
 //! - A member that has its data lists every nsqd with a live session there, whether or not it can commit ([`pending`]).
 //! - A name that a member has refused outlives its session, and does not return after its deletion.

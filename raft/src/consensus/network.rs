@@ -28,7 +28,7 @@ use crate::peer::client::{CallError, PeerClient};
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::message::{RaftResponse, Rpc, StateHashRequest};
 use crate::peer::verifier::PeerVerifier;
-use crate::timing::{RPC_TIMEOUT, SNAPSHOT_CHUNK_TIMEOUT};
+use crate::timing::{RPC_TIMEOUT, SNAPSHOT_CHUNK_TIMEOUT, append_timeout, heartbeat_timeout};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, Snapshot, TypeConfig, Vote};
 
 /// Pause in the replication to a peer that could not be reached.
@@ -43,13 +43,6 @@ const INITIAL_BACKOFF_COUNT: usize = 500;
 /// The pause for a member that is only announced. Each attempt reads entries from the disk, and openraft restarts the
 /// replication when the member joins. The pause is finite because it delays purges of the log.
 const ANNOUNCED_MEMBER_BACKOFF: Duration = Duration::from_secs(10);
-
-/// Timeout of an AppendEntries call, in heartbeat intervals. It allows for a slow disk, or a link across half the
-/// world. A follower that hangs for longer is dialled again.
-const APPEND_TIMEOUT_INTERVALS: u32 = 10;
-
-/// Timeout of a heartbeat, which does not wait for the disk, in heartbeat intervals.
-const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 5;
 
 /// openraft drops a call at its deadline. Calls time out this much earlier, so that they are recorded as failed.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(2);
@@ -213,12 +206,11 @@ impl Network {
         request: AppendRequest,
     ) -> Result<AppendResponse, AppendError> {
         let is_heartbeat = request.entries.is_empty();
-        let intervals = if is_heartbeat {
-            HEARTBEAT_TIMEOUT_INTERVALS
+        let timeout = if is_heartbeat {
+            heartbeat_timeout(self.heartbeat_interval)
         } else {
-            APPEND_TIMEOUT_INTERVALS
+            append_timeout(self.heartbeat_interval)
         };
-        let timeout = self.heartbeat_interval.saturating_mul(intervals);
         let sent = Instant::now();
         let (leader, last) = (request.vote.leader_id, last_log_id(&request));
         let committed_end = request.leader_commit.next_index();

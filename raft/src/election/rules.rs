@@ -34,8 +34,9 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::fitness::contact::{ContactSnapshot, request_timeout};
+use crate::fitness::contact::ContactSnapshot;
 use crate::fitness::quorum::is_quorum;
+use crate::timing::request_timeout;
 use crate::types::{LeaderId, LogId, Vote};
 
 /// A voter must be without a leader for this many times the duration of an fsync before it grants a pre-vote. An

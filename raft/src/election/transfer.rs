@@ -26,7 +26,7 @@ use crate::fitness::Cluster;
 use crate::fitness::successor::CannotLead;
 use crate::peer::client::PeerClient;
 use crate::peer::message::StepDownRequest;
-use crate::timing::RPC_TIMEOUT;
+use crate::timing::{RPC_TIMEOUT, step_down_timeout};
 use crate::types::{PeerNode, Raft, RaftMetrics};
 use crate::write::proposer::Proposer;
 use transferee::TransfereeSearch;
@@ -40,9 +40,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same for a leader that steps down anyway, whose slow writes are an outage already.
 const STEP_DOWN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The lower bound of the time for which a leader that steps down waits for a successor.
-const MIN_STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for the election, after the leader lease has expired.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -181,7 +178,7 @@ impl LeadershipTransfer {
         {
             successor = None;
         }
-        self.step_down_and_wait(successor, MIN_STEP_DOWN_TIMEOUT.max(4 * self.leader_lease))
+        self.step_down_and_wait(successor, step_down_timeout(self.leader_lease))
             .await
     }
 

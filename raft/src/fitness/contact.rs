@@ -7,20 +7,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use super::presence::SignsOfLife;
-use crate::timing::PEER_SILENCE_TIMEOUT;
-
-const MIN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A follower acknowledges a message within this time. It is long enough for a heartbeat interval and a round trip,
-/// whatever they are configured to be.
-pub(super) fn ack_timeout(leader_lease: Duration) -> Duration {
-    MIN_ACK_TIMEOUT.max(3 * leader_lease)
-}
-
-/// A peer that can call this member does so within this time.
-pub(crate) fn request_timeout(leader_lease: Duration) -> Duration {
-    PEER_SILENCE_TIMEOUT.max(ack_timeout(leader_lease))
-}
+use crate::timing::request_timeout;
 
 /// When a peer was last in contact with this member.
 #[derive(Debug, Clone, Copy, Default)]

@@ -15,9 +15,9 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use super::contact::{ContactSnapshot, ack_timeout, request_timeout};
+use super::contact::ContactSnapshot;
 use super::quorum::is_quorum;
-use crate::timing::POOR_LINKS_TIMEOUT;
+use crate::timing::{POOR_LINKS_TIMEOUT, ack_timeout, request_timeout};
 
 /// A leader whose writes were slow for this long starts a commit probe.
 const SLOW_WRITES_THRESHOLD: Duration = Duration::from_secs(2);

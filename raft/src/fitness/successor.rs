@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 
+use super::Cluster;
 use super::quorum::{connected_to, spare};
-use super::{Cluster, MIN_STORE_TIMEOUT};
+use crate::timing::MIN_STORE_TIMEOUT;
 
 /// A voter that lacks no more entries than this catches up in one round trip.
 const MAX_LAG_ENTRIES: u64 = 16;

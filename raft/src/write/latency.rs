@@ -8,8 +8,8 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
-use crate::fitness::MIN_STORE_TIMEOUT;
 use crate::health::WriteTimes;
+use crate::timing::MIN_STORE_TIMEOUT;
 
 /// The lower and upper bound of [`registration_timeout`]. nsqd times out after a second, which must also cover the
 /// transmission of the command and the response.

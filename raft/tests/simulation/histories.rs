@@ -132,13 +132,12 @@ pub fn play_repair() -> World {
 fn random_cluster(voters: usize) -> World {
     let read_lease = one_in(3);
     let mut world = World::new(Settings {
-        voters,
         read_lease,
         snapshot_count: choose(&[20, 5_000]),
         // A lease must outlast a round trip to be of use.
         max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
         max_sync_time: choose(&[0, 3, 15]),
-        is_secure: false,
+        ..Settings::with_voters(voters)
     });
     world.require_recovery(HEALTH_DELAY);
     world

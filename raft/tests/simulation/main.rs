@@ -9,7 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
-//! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`] | what must hold in every history |
+//! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`], [`timing`] | what must hold in every history |
 //! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`tls`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
@@ -32,6 +32,7 @@ mod regions;
 mod repairs;
 mod requests;
 mod scripts;
+mod timing;
 mod tls;
 mod world;
 
@@ -87,6 +88,12 @@ fn an_unforced_request_does_no_harm() {
 #[ignore = "run by tests/run long"]
 fn a_cluster_works_across_regions() {
     check(seeds(1), regions::play_in_regions);
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_cluster_works_with_any_accepted_timing() {
+    check(seeds(4), timing::play_with_random_timing);
 }
 
 #[test]

@@ -37,6 +37,9 @@ pub struct Settings {
     pub max_sync_time: Time,
     /// Whether opening a connection costs the round trips of a cluster secret and TLS.
     pub is_secure: bool,
+    /// `--heartbeat-interval`, and the bounds of `--election-timeout`.
+    pub heartbeat_interval: Time,
+    pub election_timeout: [Time; 2],
 }
 
 impl Settings {
@@ -48,6 +51,8 @@ impl Settings {
             max_delay: 1,
             max_sync_time: 0,
             is_secure: false,
+            heartbeat_interval: 100,
+            election_timeout: [250, 400],
         }
     }
 }
@@ -160,7 +165,9 @@ impl World {
         tracing::info!("start {}", name(host));
         let listed = self.voters.iter().copied().chain([host]);
         let listed = listed.map(|host| (name(host), address(host).to_string()));
-        // The timeouts are the program's defaults. Whatever depends on the real machine is off.
+        let [min_election_timeout, max_election_timeout] =
+            self.settings.election_timeout.map(Duration::from_millis);
+        // The other timeouts are the program's defaults. Whatever depends on the real machine is off.
         let mut config = MemberConfig {
             name: name(host),
             data_path: self.data_path(host),
@@ -174,8 +181,8 @@ impl World {
             bootstrap_mode: BootstrapMode::InitialCluster(listed.collect()),
             max_peer_connections: 256,
             peer_allow: None,
-            heartbeat_interval: Duration::from_millis(100),
-            election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
+            heartbeat_interval: Duration::from_millis(self.settings.heartbeat_interval),
+            election_timeout: min_election_timeout..max_election_timeout,
             read_lease: self.settings.read_lease,
             member_timeout: Duration::from_secs(300),
             wall_clock: || EPOCH + now(),

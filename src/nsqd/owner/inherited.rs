@@ -9,6 +9,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 use super::grace_period::GracePeriod;
 use super::producer::ProducerState;
 use super::producer::kept_claims::KeptClaims;
+use super::producer::session_end::SessionEnd;
 use super::tracked::Tracked;
 use super::{Effect, LocalMember, Now, Owner};
 use crate::text::durations::to_millis;
@@ -43,13 +44,13 @@ impl InheritedAttachments {
             .unwrap_or(0);
     }
 
-    /// A time of zero means that the nsqd has not disconnected.
-    pub(super) fn is_past_grace_period(&self, disconnected_at: UnixMillis) -> bool {
-        (1..=self.grace_cutoff).contains(&disconnected_at)
+    /// Whether the producer has had no session here for its whole grace period.
+    pub(super) fn is_past_grace_period(&self, end: SessionEnd) -> bool {
+        end.ended_at().is_some_and(|at| at <= self.grace_cutoff)
     }
 
     /// Whether an earlier incarnation saw the nsqd disconnect, and the registry does not show that.
-    pub(super) fn is_unrecorded(
+    pub(super) fn has_uncommitted_disconnect(
         &self,
         id: &ProducerId,
         local: LocalMember,
@@ -70,9 +71,9 @@ impl InheritedAttachments {
         self.uncommitted_disconnects.revision()
     }
 
-    /// Returns whether an earlier incarnation has left a disconnect of this nsqd.
-    pub(super) fn take_disconnect(&mut self, id: &Arc<ProducerId>) -> bool {
-        self.uncommitted_disconnects.edit().remove(id).is_some()
+    /// Forgets the disconnect of this nsqd that an earlier incarnation has left, and returns its time.
+    pub(super) fn take_disconnect(&mut self, id: &Arc<ProducerId>) -> Option<UnixMillis> {
+        self.uncommitted_disconnects.edit().remove(id)
     }
 }
 
@@ -99,15 +100,14 @@ impl Owner {
         if abandoned > 0 {
             self.effects.push(Effect::Abandoned(abandoned));
         }
-        for (id, ended) in self.unrecorded_disconnects(local, db) {
+        for (id, ended) in self.disconnects_to_commit(local, db) {
             // As if the session had ended in this incarnation. Unlike the removal of an abandoned attachment, that is
             // recorded as a disconnect, and so also unlists the nsqd at the members that were down.
             let until = self.now.monotonic + self.settings.inactive_producer_timeout;
             self.producers
                 .get_or_insert_with(id.clone(), || ProducerState {
                     is_active: true,
-                    disconnected_at: ended,
-                    was_closed_by_nsqd: true,
+                    session_end: SessionEnd::ByNsqd { at: ended },
                     kept_claims: KeptClaims::Inherited { until },
                     ..ProducerState::default()
                 });
@@ -126,13 +126,14 @@ impl Owner {
             });
         if !producer.sessions.is_empty()
             || producer.undecided.has_attachment()
-            || producer.has_unapplied_disconnect()
+            || producer.has_uncommitted_disconnect()
         {
             return false;
         }
         producer.kept_claims = KeptClaims::None;
-        producer.disconnected_at = self.now.cluster;
-        producer.was_closed_by_nsqd = false;
+        producer.session_end = SessionEnd::ByMember {
+            at: self.now.cluster,
+        };
         let is_new = !producer.is_queued;
         self.enqueue(id);
         is_new
@@ -157,7 +158,7 @@ impl Owner {
         // The nsqd may have reconnected here without that being recorded.
         found.retain(|id| {
             let known = self.producers.get(id);
-            known.is_none_or(|known| known.disconnected_at <= self.inherited.grace_cutoff)
+            known.is_none_or(|known| self.inherited.is_past_grace_period(known.session_end))
         });
         found
     }
@@ -171,8 +172,10 @@ impl Owner {
             let ended = self
                 .producers
                 .iter()
-                .filter(|(_, known)| known.has_unapplied_disconnect());
-            disconnects.extend(ended.map(|(id, known)| (id.clone(), known.disconnected_at)));
+                .filter(|(_, known)| known.has_uncommitted_disconnect());
+            disconnects.extend(
+                ended.filter_map(|(id, known)| Some((id.clone(), known.session_end.ended_at()?))),
+            );
         }
         disconnects
     }
@@ -194,7 +197,7 @@ impl Owner {
     }
 
     /// Returns the disconnects of earlier incarnations that must still be recorded, and forgets the other ones.
-    fn unrecorded_disconnects(
+    fn disconnects_to_commit(
         &mut self,
         local: LocalMember,
         db: &RegistrationDb,
@@ -207,7 +210,7 @@ impl Owner {
             .map(|(id, ended)| (id.clone(), *ended))
             .collect();
         disconnects.retain(|(id, _)| {
-            let is_missing = self.inherited.is_unrecorded(id, local, db);
+            let is_missing = self.inherited.has_uncommitted_disconnect(id, local, db);
             if !is_missing {
                 self.inherited.uncommitted_disconnects.edit().remove(id);
             }

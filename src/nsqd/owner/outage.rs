@@ -133,6 +133,25 @@ impl Owner {
         }
     }
 
+    /// Handles the record that this member is away. A member whose disk has hung applies it late, so it can hide all
+    /// attachments at once. The periodic check would notice that too late.
+    pub(super) fn on_own_absence(&mut self, db: &RegistrationDb) {
+        if !self
+            .local
+            .is_some_and(|local| local.is_first_batch_applied(db))
+        {
+            // It is the absence of an earlier incarnation, and the current sessions have no attachments yet.
+            return;
+        }
+        let connected = self
+            .sessions
+            .iter()
+            .map(|(_, session)| session.producer.clone());
+        for id in Vec::from_iter(connected) {
+            self.set_overdue(&id);
+        }
+    }
+
     fn set_removals_overdue(&mut self, id: &Arc<ProducerId>) {
         self.set_overdue(id);
         if !self.outage.overdue.has_removals(id) {
@@ -261,8 +280,9 @@ impl Owner {
         let now = self.now.monotonic;
         if !producer.is_reconciling() {
             producer.remote_removals.on_reconciled();
-            producer.was_closed_by_nsqd &=
-                producer.sessions.is_empty() || producer.kept_claims.is_some();
+            if producer.kept_claims.is_none() {
+                producer.session_end.on_old_names_released();
+            }
         }
         producer.unlisted_since = is_unlisted.then(|| producer.unlisted_since.unwrap_or(now));
         let is_late = producer

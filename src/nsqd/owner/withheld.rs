@@ -42,7 +42,7 @@ impl Owner {
         };
         if producer.is_releasing_topic(&name) || db.topic_released_at(id, topic).is_some() {
             ListingState::Unregistered
-        } else if producer.undecided.has_end() || self.has_reconnected_unrecorded(id) {
+        } else if producer.undecided.has_end() || self.has_reconnected_before_commit(id) {
             ListingState::Disconnected
         } else {
             ListingState::Listed

@@ -197,6 +197,8 @@ pub enum Notification {
         /// The channel.
         channel: Arc<str>,
     },
+    /// The leader has recorded the member as away.
+    Away,
     /// An event of another member removed a claim, or the attachment, of a producer at this member.
     Revoked {
         /// The producer.

@@ -51,7 +51,7 @@ pub enum Action {
     Joined,
     /// A member started again.
     Restarted,
-    /// A member stopped responding to the leader.
+    /// A member stopped responding to the leader. Queries omit the entry that precedes each restart.
     Away,
     /// A member that was away responds again.
     Returned,

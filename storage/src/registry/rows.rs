@@ -70,7 +70,7 @@ pub struct MemberRow {
 pub struct AwayState {
     /// When the leader noticed the absence. The member's attachments are hidden if this is too long ago.
     pub since: UnixMillis,
-    /// When it was last known to be alive.
+    /// See [`Event::Away`](crate::registry::event::Event::Away).
     pub last_heard: UnixMillis,
 }
 
@@ -79,8 +79,7 @@ pub struct AwayState {
 pub struct IncarnationStart {
     /// When its first batch was made.
     pub at: UnixMillis,
-    /// When the previous incarnation was last known to be alive. An estimate if the leader had not
-    /// recorded the member as away.
+    /// That of the absence which this start has ended. Without one, as under leaders up to 0.10.0, it is an estimate.
     pub last_heard: UnixMillis,
 }
 

@@ -54,6 +54,14 @@ impl Log {
         applied.results
     }
 
+    /// Commits one batch as a leader does, which first records a restarted member as away.
+    pub fn commit_batch(&mut self, batch: MemberBatch) -> BatchResult {
+        if self.registry.is_unrecorded_restart(&batch) {
+            self.commit(leader_entry(vec![Event::away(batch.member, batch.at)]));
+        }
+        self.commit(entry_of(vec![batch])).remove(0)
+    }
+
     pub fn is_away(&self, member: MemberId) -> bool {
         let row = self.registry.member(member);
         row.is_some_and(|row| row.away.is_some())

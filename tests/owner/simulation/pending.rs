@@ -34,8 +34,6 @@ pub struct Exemptions {
     pub remote_removal_at: Time,
     /// The leader may have expired an nsqd. That justifies nothing while its session here keeps sending PINGs.
     pub expiry_at: Time,
-    /// The member learned that it was away, possibly for so long that its nsqds are hidden at once.
-    away_at: Time,
     /// The sessions that the last snapshots closed are served until this time.
     pub closed_until: Time,
     /// When the member last answered a REGISTER of each name, since it started or installed a snapshot.
@@ -89,10 +87,6 @@ impl World {
                     if member != Some(node.member.id) =>
                 {
                     node.excuses.remote_removal_at = self.now;
-                    continue;
-                }
-                Event::Away { member, .. } if *member == node.member.id => {
-                    node.excuses.away_at = self.now;
                     continue;
                 }
                 _ => continue,
@@ -204,10 +198,7 @@ impl World {
     fn find_missing(&self, session: &Connection) -> Option<String> {
         let node = &self.nodes[session.node_index];
         let exemptions = &node.excuses;
-        let mut disturbed = session
-            .changed_at
-            .max(node.resumed_at)
-            .max(exemptions.away_at);
+        let mut disturbed = session.changed_at.max(node.resumed_at);
         if exemptions.remote_removal_at >= session.opened_at {
             disturbed = disturbed.max(session.last_ping);
         }

@@ -23,8 +23,8 @@ spec:
   serviceName: {{ $name }}
   podManagementPolicy: {{ $lookupd.podManagementPolicy }}
   {{- if not $quorumChecks }}
-  # Time for a restarted member to catch up before the next one stops.
-  minReadySeconds: 10
+  # Time for a restarted member to catch up, and for its nsqds to reconnect, before the next one stops.
+  minReadySeconds: 30
   {{- end }}
   selector:
     matchLabels:

@@ -3,8 +3,7 @@
 
 use raftlookupd_raft::{MembershipChange, NodeHandle};
 use raftlookupd_storage::event::Event;
-use raftlookupd_storage::history::Action;
-use raftlookupd_storage::registry::db::{HistoryFilter, QueryContext};
+use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
 
 use super::steps::{create_topic, play_idle};
@@ -25,20 +24,25 @@ impl World {
     /// Records that these nsqds have connected to a member, and have registered the topic `orders`.
     fn register_nsqds(&mut self, host: HostId, nsqds: &[&str]) {
         for name in nsqds {
-            let attach = Event::Attach {
-                producer: nsqd(name),
-                remote_address: "10.0.0.1:50000".into(),
-                info: PeerInfo::default(),
-                at: self.inspect(host, NodeHandle::now).unwrap(),
-            };
             let claim = Event::Claim {
                 producer: nsqd(name),
                 topic: "orders".into(),
                 channel: None,
             };
-            self.commit(host, &attach);
+            self.hear_from_nsqd(host, name);
             self.commit(host, &claim);
         }
+    }
+
+    /// Commits what a member proposes for an IDENTIFY, and for the first PING after a close.
+    fn hear_from_nsqd(&mut self, host: HostId, name: &str) {
+        let attach = Event::Attach {
+            producer: nsqd(name),
+            remote_address: "10.0.0.1:50000".into(),
+            info: PeerInfo::default(),
+            at: self.inspect(host, NodeHandle::now).unwrap(),
+        };
+        self.commit(host, &attach);
     }
 
     fn disconnect_nsqd(&mut self, host: HostId, name: &str) {
@@ -63,17 +67,6 @@ impl World {
                 .is_ok()
         });
         assert!(has_succeeded);
-    }
-
-    /// How often a member was recorded as away.
-    fn absence_count(&self, host: HostId) -> usize {
-        let history =
-            |node: &NodeHandle| node.read(|db| db.history(&HistoryFilter::default(), 1000));
-        let (entries, _) = self.inspect(host, history).unwrap();
-        entries
-            .iter()
-            .filter(|(_, entry)| entry.action == Action::Away)
-            .count()
     }
 
     /// The nsqds that a member lists for the topic `orders`.
@@ -108,9 +101,9 @@ fn a_member_that_is_down_is_recorded_as_away_until_its_first_batch() {
         let before = row(world);
         assert_eq!(before.away, None);
         world.crash(down);
+        world.run_for(3 * SECOND / 2);
+        assert_eq!(row(world).away, None, "it has missed only one keep-alive");
         world.run_until(|world| row(world).away.is_some());
-        let away = row(world).away.unwrap();
-        assert!(away.since >= away.last_heard + 3 * SECOND, "{away:?}");
         assert_eq!(world.listed_nsqds(leader), ["h1"]);
 
         world.repair(down);
@@ -224,7 +217,7 @@ fn a_leader_that_cannot_store_entries_keeps_no_stopped_nsqd_listed() {
             }
             world.register_nsqds(leader, &["only-there"]);
             world.disconnect_nsqd(witness, "left-earlier");
-            world.run_for(11 * SECOND);
+            world.hear_from_nsqd(leader, "left-earlier");
             fault(world, leader);
             world.run_for(stop_delay);
             world.disconnect_nsqd(witness, "stops");
@@ -241,13 +234,16 @@ fn a_leader_that_cannot_store_entries_keeps_no_stopped_nsqd_listed() {
 }
 
 #[test]
-fn the_death_of_the_leader_unlists_no_nsqd_that_has_just_left_another_member() {
+fn the_death_of_the_leader_unlists_only_the_nsqds_whose_close_still_counts() {
     play_idle(|world, leader, [left, _]| {
         for host in [leader, left] {
-            world.register_nsqds(host, &["moved"]);
+            world.register_nsqds(host, &["moved", "silent"]);
         }
         world.disconnect_nsqd(left, "moved");
-        world.run_for(SECOND);
+        world.disconnect_nsqd(left, "silent");
+        world.hear_from_nsqd(leader, "moved");
+        world.run_for(10 * SECOND);
+        assert_eq!(world.listed_nsqds(left), ["moved", "silent"]);
         world.crash(leader);
         world.keep_writing(left, 6);
         assert_eq!(world.absence_count(left), 1);
@@ -303,6 +299,7 @@ fn an_nsqd_that_stopped_during_an_outage_is_unlisted_when_it_ends() {
                 world.register_nsqds(host, &["left-one", "stops"]);
             }
             world.disconnect_nsqd(witness, "left-one");
+            world.hear_from_nsqd(first, "left-one");
             world.crash(leader);
             world.crash(first);
             world.run_for(3 * SECOND);
@@ -323,12 +320,27 @@ fn an_nsqd_that_stopped_during_an_outage_is_unlisted_when_it_ends() {
     }
 }
 
+/// How a leadership ends.
+#[derive(Debug, Clone, Copy)]
+enum Succession {
+    Transfer,
+    /// The leader restarts, and may succeed itself.
+    Restart,
+    /// The leader dies, and the member that was down returns.
+    AllReturn,
+}
+
 /// Plays an outage in which an nsqd stops. `fault` takes one follower away, and the other one is down. The first of them
-/// returns, and whoever leads then is replaced, before or after it could record any absence.
+/// returns, and whoever leads then restarts or is replaced, before or after it could record any absence.
 fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, HostId)) {
-    for (leadership, do_all_return) in [0, 2 * SECOND, 6 * SECOND]
+    let successions = [
+        Succession::Transfer,
+        Succession::Restart,
+        Succession::AllReturn,
+    ];
+    for (leadership, succession) in [0, 2 * SECOND, 6 * SECOND]
         .into_iter()
-        .flat_map(|time| [(time, false), (time, true)])
+        .flat_map(|time| successions.map(|succession| (time, succession)))
     {
         play_idle(|world, witness, [returning, down]| {
             for host in [witness, down] {
@@ -337,7 +349,7 @@ fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, H
             world.register_nsqds(returning, &["stops"]);
             world.register_nsqds(down, &["only-there"]);
             world.disconnect_nsqd(witness, "left-one");
-            world.run_for(6 * SECOND);
+            world.hear_from_nsqd(down, "left-one");
             world.crash(down);
             fault(world, returning, witness);
             world.run_for(2 * SECOND);
@@ -350,20 +362,22 @@ fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, H
             world.run_for(leadership);
             world.run_until(|world| world.leader().is_some());
             let (leader, _) = world.leader().unwrap();
-            // Another member takes over. A leader that restarts and succeeds itself has forgotten the outage, which is
-            // a documented limit.
-            if do_all_return {
-                world.crash(leader);
-                world.repair(down);
-            } else {
-                let other = if leader == witness {
-                    returning
-                } else {
-                    witness
-                };
-                world.transfer_with_retry(leader, other);
+            match succession {
+                Succession::Transfer => {
+                    let other = if leader == witness {
+                        returning
+                    } else {
+                        witness
+                    };
+                    world.transfer_with_retry(leader, other);
+                }
+                Succession::Restart => world.crash(leader),
+                Succession::AllReturn => {
+                    world.crash(leader);
+                    world.repair(down);
+                    world.run_until(|world| world.leader().is_some());
+                }
             }
-            world.run_until(|world| world.leader().is_some_and(|(new, _)| new != leader));
             world.repair(leader);
 
             let producer = nsqd("stops");
@@ -376,7 +390,7 @@ fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, H
             assert_eq!(
                 world.listed_nsqds(witness),
                 ["left-one", "only-there"],
-                "after a leadership of {leadership} ms; all return: {do_all_return}"
+                "after a leadership of {leadership} ms, and {succession:?}"
             );
             world.repair(down);
             world.require_recovery(HEALTH_DELAY);
@@ -407,7 +421,7 @@ fn a_leader_that_has_just_returned_unlists_no_nsqd_that_has_left_another_member_
             world.crash(returning);
             world.run_for(5 * SECOND);
             world.disconnect_nsqd(left, "moved");
-            world.run_for(15 * SECOND);
+            world.hear_from_nsqd(leader, "moved");
             world.repair(returning);
             world.keep_writing(returning, 1);
             world.transfer_with_retry(leader, returning);
@@ -423,9 +437,28 @@ fn a_leader_that_has_just_returned_unlists_no_nsqd_that_has_left_another_member_
     }
 }
 
+/// Nobody notices such a restart, so only the record before the first batch removes the member's claims.
 #[test]
-fn a_quick_rolling_restart_records_no_absence() {
+fn a_quick_restart_unlists_an_nsqd_whose_old_close_still_counts() {
+    play_idle(|world, leader, [holder, _]| {
+        for host in [leader, holder] {
+            world.register_nsqds(host, &["lives", "stops"]);
+        }
+        world.disconnect_nsqd(leader, "stops");
+        world.run_for(10 * SECOND);
+        world.crash(holder);
+        world.repair(holder);
+        world.run_for(2 * SECOND);
+        assert_eq!(world.listed_nsqds(leader), ["lives"]);
+    });
+}
+
+#[test]
+fn a_quick_rolling_restart_unlists_nobody_and_shows_no_absence() {
     play_idle(|world, leader, [first, second]| {
+        for host in [leader, first, second] {
+            world.register_nsqds(host, &["h1"]);
+        }
         // The leader comes last, so its successor has just restarted.
         for host in [first, second, leader].repeat(2) {
             world.shut_down(host);
@@ -435,5 +468,6 @@ fn a_quick_rolling_restart_records_no_absence() {
         }
         world.run_for(6 * SECOND);
         assert_eq!(world.absence_count(leader), 0);
+        assert_eq!(world.listed_nsqds(leader), ["h1"]);
     });
 }

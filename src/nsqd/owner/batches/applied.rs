@@ -72,6 +72,7 @@ impl Owner {
                 Notification::ChannelNotFound { topic, channel } => {
                     self.remove_overdue_name(&topic, Some(&channel));
                 }
+                Notification::Away => self.on_own_absence(db),
                 Notification::Revoked { producer, name, at } => {
                     self.on_removed_remotely(producer, name, at, db);
                 }

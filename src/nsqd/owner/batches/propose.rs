@@ -12,6 +12,7 @@ use super::reconcile::{ReconcileStep, Reconciler};
 use crate::nsqd::owner::producer::{EVENT_OVERHEAD_BYTES, ProposedChange, claim_event, event_size};
 use crate::nsqd::owner::queries::is_listed;
 use crate::nsqd::owner::receipts::Receipt;
+use crate::nsqd::owner::withheld::find_listed_since;
 use crate::nsqd::owner::{LocalMember, Now, Owner, Ticket, Verdict};
 
 /// Limit of changes that one producer adds to a batch before other producers have their turn.
@@ -118,8 +119,14 @@ impl Owner {
     /// An `Attach` replaces the time of the earlier one, by which a repair tells a restart of the nsqd from a reconnect.
     fn remember_replaced_attachments(&mut self, builder: &BatchBuilder<'_>) {
         for event in &builder.events {
-            if let Event::Attach { producer, .. } = event {
-                let listed_since = builder.db.first_attached_at(producer);
+            if let Event::Attach { producer, at, .. } = event {
+                let replaced = builder
+                    .db
+                    .recorded_attachment(builder.local.member, producer);
+                if replaced.is_some_and(|replaced| replaced.at == *at) {
+                    // It only repeats the attachment after a PING. The earlier times may all be gone by now.
+                    continue;
+                }
                 for session in self
                     .producers
                     .get(producer)
@@ -127,6 +134,8 @@ impl Owner {
                     .flat_map(|known| &known.sessions)
                 {
                     self.sessions.update(*session, |session| {
+                        let listed_since =
+                            find_listed_since(producer, session.identified_at, builder.db);
                         session.listed_since = listed_since.or(session.listed_since);
                     });
                 }

@@ -16,6 +16,7 @@
 //! | a session has sent a PING, so it has registered all its topics | yes, if the claim is this member's or there is no quorum |
 //! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
 //! | the same, and it or a successor has connected since | yes, until the new session registers the topic |
+//! | there is no quorum, the registry has a close that still counts, and the nsqd has no live session here | yes, with all its topics |
 //! | otherwise, for example after the session has ended by this member's own decision or restart | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;
@@ -26,6 +27,7 @@ use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, is_ephem
 
 use crate::nsqd::owner::Owner;
 use crate::nsqd::owner::producer::ProducerState;
+use crate::nsqd::owner::producer::session_end::SessionEnd;
 use crate::nsqd::owner::session::Session;
 
 /// What the live sessions of one producer want.
@@ -155,17 +157,26 @@ impl Owner {
         })
     }
 
-    /// Whether responses must omit an nsqd altogether, because it has closed its last session here, and this member
-    /// could not commit that in time.
-    pub(super) fn has_uncommitted_disconnect(&self, id: &ProducerId, db: &RegistrationDb) -> bool {
+    /// Whether responses must omit an nsqd altogether, because a close counts that the registry has not acted on.
+    pub(super) fn is_disconnected(
+        &self,
+        id: &ProducerId,
+        db: &RegistrationDb,
+        has_quorum: bool,
+    ) -> bool {
+        if !has_quorum && db.last_disconnect(id).is_some() && self.wanted(id, db).is_none() {
+            // Only a member that can commit keeps such an nsqd listed, and this member knows of none.
+            return true;
+        }
+        // The nsqd has closed its last session here, and this incarnation or an earlier one could not commit that in time.
         self.outage.overdue.has_removals(id)
             && self
                 .producers
                 .get(id)
-                .is_some_and(ProducerState::has_unapplied_disconnect)
+                .is_some_and(ProducerState::has_uncommitted_disconnect)
             || self
                 .local
-                .is_some_and(|local| self.inherited.is_unrecorded(id, local, db))
+                .is_some_and(|local| self.inherited.has_uncommitted_disconnect(id, local, db))
     }
 
     /// Whether responses must omit an nsqd that the registry lists for a topic, although the nsqd may be running: the
@@ -195,17 +206,17 @@ impl Owner {
         let is_outdated = sessions()
             .any(|session| session.has_pinged && session.closed_at.is_none())
             && (!has_quorum || db.is_claim_recorded(wanted.member, id, topic, None));
-        (is_unregistered || self.has_reconnected_unrecorded(id) || is_outdated)
+        (is_unregistered || self.has_reconnected_before_commit(id) || is_outdated)
             && !sessions().any(|session| session.wants(topic, None))
     }
 
     /// Whether an nsqd with a session has closed all earlier ones, and this member could not commit that in time. The
     /// registry then lists it for the topics of those sessions.
-    pub(in crate::nsqd::owner) fn has_reconnected_unrecorded(&self, id: &ProducerId) -> bool {
+    pub(in crate::nsqd::owner) fn has_reconnected_before_commit(&self, id: &ProducerId) -> bool {
         self.outage.overdue.has_removals(id)
             && self
                 .producers
                 .get(id)
-                .is_some_and(|producer| producer.was_closed_by_nsqd)
+                .is_some_and(|producer| producer.session_end == SessionEnd::Reconnected)
     }
 }

@@ -68,7 +68,7 @@ impl Node {
         self.commits_at = None;
         let batch = in_flight.batch.clone();
         let number = (batch.incarnation, batch.sequence);
-        let result = log.commit(entry_of(vec![batch])).remove(0);
+        let result = log.commit_batch(batch);
         member.handle_batch_result(now, number, &result);
         true
     }
@@ -104,7 +104,7 @@ impl Cluster {
             nodes,
             log: Log::new(),
             commit_delay: Duration::ZERO,
-            monitor: MemberMonitor::new(None),
+            monitor: MemberMonitor::new(),
             settings,
             started_at: Instant::now(),
         }

@@ -296,7 +296,7 @@ impl RegistrationDb {
                 member,
                 last_heard,
                 at,
-            } => self.record_away(*member, *last_heard, *at, change_set)?,
+            } => self.record_away(source, *member, *last_heard, *at, change_set)?,
             Event::Expire { producer, ended } => {
                 self.expire(source, producer, *ended, change_set)?;
             }

@@ -3,7 +3,7 @@
 //!
 //! `#ephemeral` names are remembered only if a client deletes them: consumers create and remove them all the time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{EventContext, RegistrationDb};
 use crate::error::Result;
@@ -134,6 +134,22 @@ impl History {
         self.by_kind.get(&kind).into_iter().flatten()
     }
 
+    /// The numbers of the absences that were recorded only because their members had restarted. Nobody has missed those
+    /// members, so the entry of the restart says all.
+    fn absences_of_restarts(&self) -> BTreeSet<u64> {
+        let (mut previous, mut found) = (BTreeMap::new(), BTreeSet::new());
+        for (number, entry) in self.of_kind(ActionKind::Member) {
+            // A restart has the time at which its first batch was built, and the leader has seen that batch afterwards.
+            if let Some((number, before)) = previous.insert(entry.member, (*number, entry))
+                && (before.action, entry.action) == (Action::Away, Action::Restarted)
+                && entry.at <= before.at
+            {
+                found.insert(number);
+            }
+        }
+        found
+    }
+
     fn entries(&self) -> impl Iterator<Item = &(u64, HistoryEntry)> {
         self.by_kind.values().flatten()
     }
@@ -147,6 +163,8 @@ impl RegistrationDb {
         let mut found: Vec<&(u64, HistoryEntry)> = entries
             .filter(|(number, entry)| filter.matches(*number, entry))
             .collect();
+        let restarts = self.history.absences_of_restarts();
+        found.retain(|(number, _)| !restarts.contains(number));
         if filter.is_distinct {
             let repetitions = self.history.repetitions();
             found.retain(|(number, _)| !repetitions.contains(number));

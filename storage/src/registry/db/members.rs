@@ -11,8 +11,8 @@ use crate::registry::history::Action;
 use crate::registry::rows::{AttachmentNumber, IncarnationStart, MemberRow, Row};
 use crate::registry::values::{MemberId, UnixMillis};
 
-/// A member that restarts within this time is not recorded as away, so the time when it was last alive must be
-/// estimated. Slightly longer than the leader's timeout.
+/// Leaders up to 0.10.0 do not record a member as away if it restarts within this time. Their entries must keep their
+/// effect, so such a member counts as alive until this long before its first batch.
 const UNNOTICED_RESTART_WINDOW_MS: UnixMillis = 4_000;
 
 /// The maximum number of starts stored for one member. A member that keeps crashing, and gets attachments in each
@@ -72,6 +72,12 @@ impl RegistrationDb {
         self.members
             .get(&member)
             .map_or(0, |member| member.attachments.len())
+    }
+
+    /// Whether a batch is the first one after a restart of its member, which is not recorded as away.
+    pub fn is_unrecorded_restart(&self, batch: &MemberBatch) -> bool {
+        self.member(batch.member)
+            .is_some_and(|row| row.incarnation < batch.incarnation && row.away.is_none())
     }
 
     /// The known result of a batch that was already applied or superseded; `None` if it is to be
