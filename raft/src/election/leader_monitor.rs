@@ -18,6 +18,7 @@ use crate::health::RaisedAlarm;
 use crate::log_limiter::LogRateLimiter;
 use crate::monitor::reports::Reports;
 use crate::read::barrier::Barrier;
+use crate::timing::MIN_STEP_DOWN_TIMEOUT;
 use crate::types::PeerNode;
 use crate::write::resource_limits::ResourceLimits;
 
@@ -91,10 +92,24 @@ impl LeaderMonitor {
             if is_logged {
                 tracing::warn!(reason, "stepping down as leader");
             }
-            if !self.transfer.step_down(successor).await && is_logged {
+            let is_replaced = tokio::select! {
+                biased;
+                is_replaced = self.transfer.step_down(successor) => is_replaced,
+                () = self.wait_until_best_connected(), if action == LeaderAction::Resign(Reason::PoorLinks) => false,
+            };
+            if !is_replaced && is_logged {
                 tracing::warn!("no other member has taken over: continuing as leader");
             }
             check = LeaderCheck::new(Instant::now());
+        }
+    }
+
+    /// Voters that die together seem better connected until their reports expire. None of them will take over, and with a
+    /// long lease, the leader would stay silent for long after the quorum has returned.
+    async fn wait_until_best_connected(&self) {
+        tokio::time::sleep(MIN_STEP_DOWN_TIMEOUT).await;
+        while self.view.are_others_better_connected() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

@@ -38,6 +38,8 @@ pub fn play_with_random_timing() {
     let (leader, _) = world.leader().unwrap();
     let followers = shuffled(world.voters.iter().copied().filter(|host| *host != leader));
     world.is_idle = choose(&[false, true]);
+    // What the leader makes of the deaths depends on the age of the members' reports.
+    world.run_for(between(0..=5 * SECOND));
     followers.iter().for_each(|host| world.crash(*host));
     world.run_for(between(0..=15 * SECOND));
     let returning = &followers[..followers.len() / 2];
