@@ -42,7 +42,7 @@ jobs:
         run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
       - name: Repairs of channels
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd --lib repair::tests::histories
+        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd --lib -- repair::tests::{histories,processes}
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test simulation random_histories

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hyper::Method;
-use hyper::header::{ACCEPT, DATE, HeaderMap, HeaderValue};
+use hyper::header::{ACCEPT, HeaderMap, HeaderValue};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use rustls::ClientConfig;
 use serde::Deserialize;
@@ -264,7 +264,7 @@ impl NsqdClient {
 
     /// The addresses of the connected publishers, of any topic. `topic` only makes the response smaller.
     pub(crate) async fn publishers(&self, topic: Option<&str>) -> Result<Vec<String>, NsqdError> {
-        let target = stats_target(topic, true);
+        let target = stats_target("json", topic, true);
         let response = self
             .send(
                 Method::GET,
@@ -285,20 +285,31 @@ impl NsqdClient {
         includes_clients: bool,
         max_bytes: usize,
     ) -> Result<NsqdStats, NsqdError> {
-        let target = stats_target(topic, includes_clients);
+        let target = stats_target("json", topic, includes_clients);
         let response = self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
-        let mut stats = NsqdStats::parse(&response.body, topic)
-            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)))?;
-        if let Some(date) = response
-            .headers
-            .get(DATE)
-            .and_then(|date| date.to_str().ok())
+        NsqdStats::parse(&response.body, topic)
+            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
+    }
+
+    /// For how long the process has been running; `None` if it does not say. `topic` only makes the response smaller.
+    pub(crate) async fn uptime(
+        &self,
+        topic: &str,
+        max_bytes: usize,
+    ) -> Result<Option<Duration>, NsqdError> {
+        // The JSON form has only the time of the start, which would have to be compared with another clock.
+        let target = stats_target("text", Some(topic), false);
+        match self
+            .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
+            .await
         {
-            stats.set_date(date);
+            Ok(response) => Ok(stats::parse_uptime(&response.body)),
+            // The topic has many channels, so the age does not matter.
+            Err(NsqdError::ResponseTooLarge(_)) => Ok(None),
+            Err(error) => Err(error),
         }
-        Ok(stats)
     }
 
     /// Deletes a topic or one of its channels, with the messages.
@@ -470,9 +481,9 @@ pub(crate) fn is_unusable(ip: IpAddr) -> bool {
     is_local || ip.is_unspecified() || ip.is_multicast() || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
-fn stats_target(topic: Option<&str>, includes_clients: bool) -> String {
+fn stats_target(format: &str, topic: Option<&str>, includes_clients: bool) -> String {
     let mut target =
-        format!("/stats?format=json&include_clients={includes_clients}&include_mem=false");
+        format!("/stats?format={format}&include_clients={includes_clients}&include_mem=false");
     target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
     target
 }

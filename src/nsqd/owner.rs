@@ -22,7 +22,7 @@
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
-//! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but neither claimed anew nor served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
+//! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but not claimed anew, and normally not served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
 //! # Where things are decided
 //!

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use chrono::DateTime;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::nsqd::protocol::is_valid_name;
+use crate::text::durations::parse_duration;
 
 /// The queues of one nsqd. All names are valid, and none occurs twice.
 #[derive(Debug, Deserialize)]
@@ -16,11 +16,6 @@ pub(crate) struct NsqdStats {
     /// `OK`, or the error of its last write.
     #[serde(default, deserialize_with = "or_none")]
     health: Option<String>,
-    /// When the process started, in seconds on its own clock.
-    start_time: Option<i64>,
-    /// The longest time for which the process can have been running; `None` if it does not say.
-    #[serde(skip)]
-    pub(crate) max_uptime: Option<Duration>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -85,20 +80,6 @@ impl NsqdStats {
         self.health.as_deref().filter(|health| *health != "OK")
     }
 
-    /// Sets the uptime, given the `Date` header of the response.
-    pub(crate) fn set_date(&mut self, date: &str) {
-        let now = DateTime::parse_from_rfc2822(date)
-            .ok()
-            .map(|date| date.timestamp());
-        let seconds = now
-            .zip(self.start_time)
-            .and_then(|(now, start)| now.checked_sub(start));
-        // Both times are rounded down to seconds. A negative uptime shows only that the clock was set back.
-        self.max_uptime = seconds
-            .and_then(|seconds| u64::try_from(seconds).ok())
-            .map(|seconds| Duration::from_secs(seconds + 1));
-    }
-
     /// Whether every channel says how many consumers it has.
     pub(super) fn counts_consumers(&self) -> bool {
         let mut channels = self.topics.iter().flat_map(|topic| &topic.channels);
@@ -115,6 +96,14 @@ impl NsqdStats {
         let index = self.topics.binary_search_by_key(&name, |topic| &topic.name);
         self.topics.get(index.ok()?)
     }
+}
+
+/// Returns the age of the process from the text form of the statistics, which nsqd measures on its monotonic clock.
+pub(super) fn parse_uptime(body: &[u8]) -> Option<Duration> {
+    let text = String::from_utf8_lossy(body);
+    // The first paragraph is about the process. Later lines have text that clients choose.
+    let mut lines = text.lines().take_while(|line| !line.is_empty());
+    parse_duration(lines.find_map(|line| line.strip_prefix("uptime "))?).ok()
 }
 
 /// Returns the addresses of the clients that have published over their TCP connections, from statistics with clients.
@@ -215,25 +204,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_uptime_is_measured_on_the_clock_of_the_nsqd() {
-        let date = "Thu, 01 Jan 1970 00:01:40 GMT";
-        for (start_time, date, expected) in [
-            ("70", date, Some(31)),
-            ("100", date, Some(1)),
-            ("101", date, None),
-            ("null", date, None),
-            ("-9223372036854775808", date, None),
-            ("70", "yesterday", None),
+    fn the_uptime_is_unknown_unless_the_text_states_it() {
+        let head = "nsqd v1.3.0 (built w/go1.21.5)\nstart_time 2026-01-01T00:00:00Z";
+        for (rest, expected) in [
+            ("uptime 1h0m2.5s\n\nHealth: OK", Some(3_602_500)),
+            ("uptime 317.402ms", Some(317)),
+            ("uptime -1s", None),
+            ("uptime long", None),
+            ("\nProducers:\nuptime 1s", None),
         ] {
-            let json = format!(r#"{{"topics":null,"start_time":{start_time}}}"#);
-            let mut stats = NsqdStats::parse(json.as_bytes(), None).unwrap();
-            stats.set_date(date);
-            assert_eq!(
-                stats.max_uptime,
-                expected.map(Duration::from_secs),
-                "{json}"
-            );
+            let uptime = parse_uptime(format!("{head}\n{rest}").as_bytes());
+            assert_eq!(uptime.map(|uptime| uptime.as_millis()), expected, "{rest}");
         }
+        assert_eq!(parse_uptime(br#"{"start_time":1}"#), None);
     }
 
     #[test]

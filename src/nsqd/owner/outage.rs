@@ -169,7 +169,12 @@ impl Owner {
     fn index_overdue(&mut self, id: &Arc<ProducerId>) {
         let topics: Vec<Arc<str>> = self
             .served_sessions_of(id)
-            .flat_map(|session| session.claims.topics_after(None))
+            .flat_map(|session| {
+                session
+                    .claims
+                    .topics_after(None)
+                    .chain(session.served_withheld_after(None))
+            })
             .cloned()
             .collect();
         self.outage.overdue.edit().insert(id, &topics);

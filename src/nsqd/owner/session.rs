@@ -165,6 +165,8 @@ pub(super) struct WithheldTopic {
     pub(super) may_be_new: bool,
     /// Whether a deletion of the topic has begun since the REGISTER.
     pub(super) precedes_deletion: bool,
+    /// Whether this member's own responses list the nsqd for the topic meanwhile.
+    pub(super) is_served: bool,
 }
 
 #[derive(Debug)]
@@ -182,7 +184,7 @@ pub(super) struct Session {
     pub(super) closed_at: Option<MonotonicTime>,
     /// nsqd registers all its names before its first PING.
     pub(super) has_pinged: bool,
-    /// When the oldest attachment of its nsqd began, before this session's own replaced it. On the cluster's clock.
+    /// See [`Owner::listed_since`](super::Owner::listed_since). It is kept here because this session's attachment replaces one.
     pub(super) listed_since: Option<UnixMillis>,
     pub(super) claims: Claims,
     /// The topics that it has registered, but that are not among its claims yet.
@@ -365,6 +367,19 @@ impl Session {
         let withheld = withheld.map(|(topic, _)| (topic.clone(), None));
         names.extend(withheld.filter(|name| within.is_none_or(|within| within == name)));
         names
+    }
+
+    /// The withheld topics after this one that are served as pending.
+    pub(super) fn served_withheld_after(
+        &self,
+        after: Option<&Arc<str>>,
+    ) -> impl Iterator<Item = &Arc<str>> {
+        let range = (after.cloned().map_or(Unbounded, Excluded), Unbounded);
+        let served = self
+            .withheld
+            .range::<Arc<str>, _>(range)
+            .filter(|(_, withheld)| withheld.is_served);
+        served.map(|(topic, _)| topic)
     }
 
     /// Serves the withheld topics as pending, because their repair cannot go on.

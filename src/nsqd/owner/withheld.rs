@@ -1,8 +1,8 @@
 //! Holds the topics whose REGISTER waits for a repair of their channels. PURE.
 //!
 //! A *withheld* topic is wanted, so neither a PING nor another session removes what is recorded of it. But it is not
-//! claimed anew, and not served as pending. Its REGISTER has had its response, and takes effect when the repair has ended,
-//! or when the session registers any channel of the topic.
+//! claimed anew, and is served as pending only if this member has had no registry for the repair. Its REGISTER has had its
+//! response, and takes effect when the repair has ended, or when the session registers any channel of the topic.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +13,23 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 use super::session::WithheldTopic;
 use super::{CommandReply, ListingState, Now, Owner, Register, SessionId};
 use crate::text::durations::to_millis;
+
+/// Within this time after an IDENTIFY, a member has begun its repairs, even if it first waits for a quorum.
+const REPAIR_START_TIMEOUT_MS: UnixMillis = 5_000;
+
+/// Finds the attachment with which the age of an nsqd's process is compared, for a session that began at this time.
+pub(super) fn find_listed_since(
+    id: &ProducerId,
+    identified_at: UnixMillis,
+    db: &RegistrationDb,
+) -> Option<UnixMillis> {
+    let has_had_repair =
+        |at: &UnixMillis| at.saturating_add(REPAIR_START_TIMEOUT_MS) <= identified_at;
+    // A process is new only once, so an absent member's old attachment does not count beside a later one. But a process
+    // greets all its members at once, and those greetings must not make it look old to each other.
+    let last_repaired = db.attachment_times(id).filter(has_had_repair).max();
+    last_repaired.or_else(|| db.first_attached_at(id))
+}
 
 impl Owner {
     /// Whether a session's nsqd is already listed for a topic.
@@ -49,12 +66,12 @@ impl Owner {
         }
     }
 
-    /// Since when the registry has had a session's nsqd, on the cluster's clock.
+    /// When a member last dealt with the process behind a session's address, before that session. On the cluster's clock.
     pub fn listed_since(&self, session: SessionId, db: &RegistrationDb) -> Option<UnixMillis> {
         let session = self.sessions.get(&session)?;
         session
             .listed_since
-            .or_else(|| db.first_attached_at(&session.producer))
+            .or_else(|| find_listed_since(&session.producer, session.identified_at, db))
     }
 
     /// Handles a REGISTER of a topic that is withheld.
@@ -67,10 +84,40 @@ impl Owner {
             ),
             may_be_new: db.is_none_or(|db| db.channels(topic).is_none()),
             precedes_deletion: false,
+            is_served: false,
         };
         self.sessions.update(session, |session| {
-            session.withheld.insert(topic.into(), withheld)
+            // A repeated REGISTER must not unlist the nsqd.
+            let is_served = session
+                .withheld
+                .get(topic)
+                .is_some_and(|known| known.is_served);
+            session.withheld.insert(
+                topic.into(),
+                WithheldTopic {
+                    is_served,
+                    ..withheld
+                },
+            )
         });
+    }
+
+    /// Lists a session's nsqd for a withheld topic at this member only. Returns whether that is a change.
+    pub fn serve_withheld(&mut self, session: SessionId, topic: &Arc<str>) -> bool {
+        let served = self.sessions.update(session, |session| {
+            let withheld = session
+                .withheld
+                .get_mut(topic)
+                .filter(|withheld| !withheld.is_served)?;
+            withheld.is_served = true;
+            Some(session.producer.clone())
+        });
+        let Some(id) = served.flatten() else {
+            return false;
+        };
+        self.set_overdue(&id);
+        self.outage.on_topic_registered(&id, topic);
+        true
     }
 
     /// Lets the REGISTER of a withheld topic take effect, unless the topic was unregistered or deleted meanwhile.

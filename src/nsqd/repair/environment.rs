@@ -1,5 +1,6 @@
 //! Declares what the repair needs of the rest of the member, so that the tests can simulate all of it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
@@ -31,6 +32,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::withhold`].
     fn withhold(&self, session: SessionId, topic: &str);
 
+    /// See [`Owner::serve_withheld`].
+    fn serve_withheld(&self, session: SessionId, topic: &Arc<str>) -> bool;
+
     /// See [`Owner::stop_withholding`].
     fn stop_withholding(&self, session: SessionId, topic: &str);
 
@@ -47,6 +51,13 @@ pub(crate) trait Environment: Send + Sync + 'static {
         &self,
         target: &Target,
     ) -> impl Future<Output = Result<Self::Client, NsqdError>> + Send;
+
+    /// See [`NsqdClient::uptime`](crate::nsqd::client::NsqdClient::uptime).
+    fn uptime(
+        &self,
+        client: &Self::Client,
+        topic: &str,
+    ) -> impl Future<Output = Result<Option<Duration>, NsqdError>> + Send;
 
     /// The nsqd's statistics, with at most this one topic.
     fn topic_stats(

@@ -99,6 +99,10 @@ impl Environment for LiveEnvironment {
         self.owner.withhold(session, topic);
     }
 
+    fn serve_withheld(&self, session: SessionId, topic: &Arc<str>) -> bool {
+        self.owner.serve_withheld(session, topic)
+    }
+
     fn stop_withholding(&self, session: SessionId, topic: &str) {
         self.owner.stop_withholding(session, topic);
     }
@@ -124,6 +128,14 @@ impl Environment for LiveEnvironment {
     async fn connect(&self, target: &Target) -> Result<NsqdClient, NsqdError> {
         let client = self.connector.connect(target).await?;
         Ok(client.with_pause_timeout(PAUSE_TIMEOUT))
+    }
+
+    async fn uptime(
+        &self,
+        client: &NsqdClient,
+        topic: &str,
+    ) -> Result<Option<Duration>, NsqdError> {
+        client.uptime(topic, MAX_SMALL_STATS_BYTES).await
     }
 
     async fn topic_stats(&self, client: &NsqdClient, topic: &str) -> Result<NsqdStats, NsqdError> {

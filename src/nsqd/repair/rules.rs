@@ -16,6 +16,9 @@ use crate::nsqd::owner::{ListingState, SessionId};
 /// Two clocks that are both adjusted may differ in speed by one part in this many.
 const MAX_CLOCK_DRIFT_DIVISOR: u32 = 50;
 
+/// A listing is dated by a member whose copy of the cluster's time is behind by its distance from the leader.
+const MAX_CLOCK_LAG: Duration = Duration::from_millis(200);
+
 /// What happens to a REGISTER.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -90,7 +93,7 @@ pub(super) struct RegistryChannels {
 pub(super) enum TopicHistory {
     /// The nsqd has registered the topic without being listed for it.
     New,
-    /// The nsqd was listed for the topic, and has been in the registry for this long.
+    /// The nsqd was listed for the topic, and a member has dealt with its address this long ago.
     ListedFor(Duration),
     /// The visit is only for a gap or a pause, or the session has ended.
     Unknown,
@@ -100,7 +103,7 @@ pub(super) enum TopicHistory {
 pub(super) fn plan_channels(
     task: &Task,
     history: TopicHistory,
-    max_uptime: Option<Duration>,
+    uptime: Option<Duration>,
     stats: &TopicStats,
     channels: &RegistryChannels,
 ) -> (ChannelPlan, bool) {
@@ -117,7 +120,7 @@ pub(super) fn plan_channels(
         TopicHistory::New => true,
         // A new process may have lost its disk. At an old one, an operator may have deleted the last channel, so that the
         // messages wait for its successor.
-        TopicHistory::ListedFor(listed_for) => has_restarted(max_uptime, listed_for),
+        TopicHistory::ListedFor(listed_for) => has_restarted(uptime, listed_for),
         // A channel that takes the waiting messages cannot be undone.
         TopicHistory::Unknown => false,
     };
@@ -132,8 +135,9 @@ pub(super) fn plan_channels(
 
 /// Whether an nsqd's process is certainly newer than its listing, so that it may have lost its disk. Each duration is
 /// measured on one clock, because the nsqd's may be hours off.
-fn has_restarted(max_uptime: Option<Duration>, listed_for: Duration) -> bool {
-    max_uptime.is_some_and(|uptime| uptime < listed_for - listed_for / MAX_CLOCK_DRIFT_DIVISOR)
+fn has_restarted(uptime: Option<Duration>, listed_for: Duration) -> bool {
+    let tolerance = MAX_CLOCK_LAG + listed_for / MAX_CLOCK_DRIFT_DIVISOR;
+    uptime.is_some_and(|uptime| uptime < listed_for.saturating_sub(tolerance))
 }
 
 #[cfg(test)]
@@ -143,17 +147,19 @@ mod tests {
     #[test]
     fn only_a_process_that_is_clearly_newer_than_its_listing_has_restarted() {
         for (uptime, listed_for, expected) in [
-            (Some(16), 20, true),
-            (Some(20), 20, false),
-            (Some(21), 20, false),
-            (Some(86_000), 86_400, false),
-            (Some(3_600), 86_400, true),
+            (Some(16_000), 20_000, true),
+            (Some(20_000), 20_000, false),
+            (Some(21_000), 20_000, false),
+            (Some(86_000_000), 86_400_000, false),
+            (Some(3_600_000), 86_400_000, true),
+            (Some(300), 1_000, true),
+            (Some(900), 1_000, false),
             (Some(0), 0, false),
-            (None, 86_400, false),
+            (None, 86_400_000, false),
         ] {
             let found = has_restarted(
-                uptime.map(Duration::from_secs),
-                Duration::from_secs(listed_for),
+                uptime.map(Duration::from_millis),
+                Duration::from_millis(listed_for),
             );
             assert_eq!(found, expected, "{uptime:?} {listed_for}");
         }

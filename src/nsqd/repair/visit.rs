@@ -136,14 +136,19 @@ impl<E: Environment> Visitor<'_, E> {
     async fn repair_topic(&mut self, task: &Task) -> Result<TaskResult, NsqdError> {
         let environment = &self.repair.environment;
         let Some(listed) = self.listed_channels(task).await else {
-            return Ok(TaskResult::Postponed);
+            self.list_locally(task);
+            return Ok(TaskResult::NoRegistry);
         };
         if listed.is_empty() && task.gap.is_empty() && !task.has_pause_note {
             return Ok(TaskResult::Done);
         }
         let client = self.connect().await?;
-        // Before the request, so that a slow response cannot make the listing look older than the process.
+        // Before the requests, so that a slow response cannot make the listing look older than the process.
         let history = self.topic_history(task).unwrap_or(TopicHistory::Unknown);
+        let uptime = match history {
+            TopicHistory::ListedFor(_) => environment.uptime(&client, &task.topic).await?,
+            TopicHistory::New | TopicHistory::Unknown => None,
+        };
         let response = environment.topic_stats(&client, &task.topic).await?;
         let Some(stats) = response.topic(&task.topic) else {
             return Ok(TaskResult::Done);
@@ -169,8 +174,7 @@ impl<E: Environment> Visitor<'_, E> {
             gap.extend(declared.cloned());
         }
         let channels = RegistryChannels { listed, gap };
-        let (plan, gets_undeclared) =
-            plan_channels(task, history, response.max_uptime, stats, &channels);
+        let (plan, gets_undeclared) = plan_channels(task, history, uptime, stats, &channels);
         let created = self.execute(&client, task, &plan, gets_undeclared).await?;
         let is_complete = lacking
             .iter()
@@ -207,19 +211,33 @@ impl<E: Environment> Visitor<'_, E> {
         })
     }
 
-    /// Returns `None` if the task has to wait for the registry.
+    /// Returns `None` if the registry has not loaded.
     async fn listed_channels(&self, task: &Task) -> Option<BTreeSet<String>> {
-        let (listed, reason) = match durable_channels(&self.repair.environment, &task.topic).await {
-            Ok(listed) => return Some(listed),
-            Err(NoChannelList::NotLoaded) => (None, "the registry has not loaded"),
+        match durable_channels(&self.repair.environment, &task.topic).await {
+            Ok(listed) => Some(listed),
+            Err(NoChannelList::NotLoaded) => None,
             Err(NoChannelList::TooManyChannels) => {
-                (Some(BTreeSet::new()), "the topic has too many channels")
+                if task.new_since.is_some() {
+                    self.repair
+                        .record_skipped(&task.topic, "the topic has too many channels");
+                }
+                Some(BTreeSet::new())
             }
-        };
-        if task.new_since.is_some() {
-            self.repair.record_skipped(&task.topic, reason);
         }
-        listed
+    }
+
+    /// A member without a registry is no less available than an nsqlookupd, which would list the nsqd too.
+    fn list_locally(&self, task: &Task) {
+        if let Some(session) = self
+            .visit
+            .key
+            .session()
+            .filter(|_| task.new_since.is_some())
+            && self.repair.environment.serve_withheld(session, &task.topic)
+        {
+            self.repair
+                .record_skipped(&task.topic, "the registry has not loaded");
+        }
     }
 
     /// Returns the channels that were created.

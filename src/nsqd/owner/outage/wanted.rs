@@ -4,6 +4,7 @@
 //! |---|---|
 //! | its REGISTER still waits for a response | no |
 //! | its REGISTER got a response, but is not applied here | yes, until the name is deleted over HTTP |
+//! | it is a withheld topic | only if this member has had no registry for its repair |
 //! | it is recorded, but the attachment is inactive or hidden | yes |
 //! | another member's event removed it | only if the session was heard after the cause of that event, because the connection may be half-open |
 //! | the leader has expired the nsqd, which has left the other members | yes, unless the session has missed its PINGs since |
@@ -54,6 +55,11 @@ impl WantedView<'_> {
         };
         self.sessions.iter().any(|session| {
             session.overdue.contains(topic, channel)
+                || channel.is_none()
+                    && session
+                        .withheld
+                        .get(topic)
+                        .is_some_and(|withheld| withheld.is_served)
                 || session.claims.contains(topic, channel)
                     && (is_recorded() || session.is_confirmed(name) && self.trusts(session, name))
         })
@@ -85,7 +91,10 @@ impl WantedView<'_> {
                 Some(topic) => {
                     names.extend(session.claims.channels_after(topic, after).take(limit));
                 }
-                None => names.extend(session.claims.topics_after(after).take(limit)),
+                None => {
+                    names.extend(session.claims.topics_after(after).take(limit));
+                    names.extend(session.served_withheld_after(after).take(limit));
+                }
             }
         }
         names.into_iter().take(limit).cloned().collect()
@@ -102,6 +111,10 @@ impl WantedView<'_> {
         let member = self.db.member(self.member);
         !self.is_active()
             || self.is_held_back
+            || self
+                .sessions
+                .iter()
+                .any(|session| session.served_withheld_after(None).next().is_some())
             || member.is_some_and(|member| member.away.is_some())
             || self.producer.is_some_and(|producer| {
                 let mut removed = producer.remote_removals.names();

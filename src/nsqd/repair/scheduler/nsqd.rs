@@ -119,8 +119,10 @@ pub(crate) struct Task {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TaskResult {
     Done,
-    /// The registry could not say what the topic needs.
+    /// No quorum has confirmed what the topic needs.
     Postponed,
+    /// The registry has not loaded, so the topic has not been looked at.
+    NoRegistry,
 }
 
 impl Task {
@@ -297,12 +299,17 @@ impl Nsqd {
     /// Returns whether it was the visit of a new topic.
     pub(super) fn finish_task(&mut self, now: Time, task: &Task, result: TaskResult) -> bool {
         let topic = &task.topic;
-        let was_new = self
-            .new_topics
-            .get(topic)
-            .is_some_and(|topic| topic.due_at <= task.started_at);
-        if was_new {
-            self.new_topics.remove(topic);
+        let mut was_new = false;
+        if let Some(new_topic) = self.new_topics.get_mut(topic)
+            && new_topic.due_at <= task.started_at
+        {
+            if result == TaskResult::NoRegistry {
+                // Its REGISTER stays withheld, or the whole cluster would list the nsqd unrepaired once this member loads.
+                new_topic.due_at = now + REPAIR_DELAY;
+            } else {
+                was_new = true;
+                self.new_topics.remove(topic);
+            }
         }
         if let Some(gap) = self.gaps.get_mut(topic)
             && gap.due_at.is_some_and(|at| at <= task.started_at)

@@ -1,5 +1,6 @@
 //! Connects the repair of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
@@ -56,6 +57,12 @@ impl Environment for SimulatedEnvironment {
         member.owner.withhold(session, topic, member.db.as_ref());
     }
 
+    fn serve_withheld(&self, session: SessionId, topic: &Arc<str>) -> bool {
+        self.world.wake();
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.serve_withheld(session, topic)
+    }
+
     fn stop_withholding(&self, session: SessionId, topic: &str) {
         self.world
             .state()
@@ -98,6 +105,15 @@ impl Environment for SimulatedEnvironment {
         Ok(client)
     }
 
+    async fn uptime(
+        &self,
+        client: &SimulatedClient,
+        _: &str,
+    ) -> Result<Option<Duration>, NsqdError> {
+        let uptime = |nsqd: &mut Nsqd| Ok(nsqd.started_at.map(|at| at.elapsed()));
+        client.request("uptime".into(), uptime).await
+    }
+
     async fn topic_stats(
         &self,
         client: &SimulatedClient,
@@ -105,11 +121,7 @@ impl Environment for SimulatedEnvironment {
     ) -> Result<NsqdStats, NsqdError> {
         let stats = |nsqd: &mut Nsqd| {
             let topics = Vec::from_iter(nsqd.topics.get(name).map(|topic| topic.stats(name)));
-            let mut stats: NsqdStats = serde_json::from_value(json!({ "topics": topics })).unwrap();
-            stats.max_uptime = nsqd
-                .started_at
-                .map(|at| at.elapsed() + Duration::from_secs(1));
-            Ok(stats)
+            Ok(serde_json::from_value(json!({ "topics": topics })).unwrap())
         };
         client.request(format!("stats {name}"), stats).await
     }

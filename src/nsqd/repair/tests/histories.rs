@@ -59,6 +59,11 @@ struct History {
 
 #[test]
 fn no_channel_misses_a_message_and_no_topic_stays_paused() {
+    for_each_seed(run_history);
+}
+
+/// Runs a history with each seed, on a simulated clock.
+pub(super) fn for_each_seed(history: impl AsyncFn(u64)) {
     for seed in seeds::from_environment(DEFAULT_SEED_COUNT) {
         println!("SIM_SEED={seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -67,7 +72,7 @@ fn no_channel_misses_a_message_and_no_topic_stays_paused() {
             .start_paused(true)
             .build()
             .unwrap()
-            .block_on(run_history(seed));
+            .block_on(history(seed));
     }
 }
 

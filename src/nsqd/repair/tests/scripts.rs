@@ -450,7 +450,7 @@ async fn a_listed_nsqd_stays_listed_and_gets_channels_only_if_it_has_restarted()
             if restarts && reports_uptime {
                 assert_no_message_is_missed(&world, nsqd);
             } else {
-                assert_eq!(take_requests(&world, nsqd), "info, stats orders");
+                assert_eq!(take_requests(&world, nsqd), "info, uptime, stats orders");
             }
         }
     }
