@@ -13,6 +13,6 @@ resources:
 #  - beside-chart   # if the Helm chart is installed in the same namespace
 images:
   - name: raftlookupd
-    newTag: 0.10.0
+    newTag: 0.11.0
     # Where you have pushed the image:
     #newName: registry.example.com/raftlookupd
