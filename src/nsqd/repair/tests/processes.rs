@@ -53,14 +53,12 @@ fn a_member_that_loads_late_lists_an_unrepaired_nsqd_only_locally() {
         };
         world.run_for(4_000).await;
         for _ in 0..load_time / 100 {
-            let state = world.state();
             // A real lookup would wait for the receipt.
-            let receipt = state.cluster.nodes[late]
+            let receipt = world.state().cluster.nodes[late]
                 .member
                 .owner
                 .last_unsettled_receipt(ReceiptScope::Topic("orders"));
-            assert!(state.is_listed(late, nsqd, "orders") || receipt.is_some());
-            drop(state);
+            assert!(world.state().is_listed(late, nsqd, "orders") || receipt.is_some());
             world.run_for(100).await;
         }
         assert!((0..MEMBERS).all(|member| world.state().is_listed(member, nsqd, "orders")));
