@@ -34,6 +34,15 @@ groups:
           summary: "{{ $labels.instance }} does not respond"
           runbook: docs/monitoring.md#raftlookupdmemberdown
 
+      # A service manager restarts a member too quickly for RaftlookupdMemberDown. A few planned restarts do not fire.
+      - alert: RaftlookupdMemberRestarts
+        expr: changes(process_start_time_seconds{job=~"raftlookupd.*"}[1h]) > 3
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has restarted at least {{ $value }} times in an hour"
+          runbook: docs/monitoring.md#raftlookupdmemberrestarts
+
       - alert: RaftlookupdNoLeader
         expr: max by (job) (nsqlookup_raft_has_leader) == 0
         for: 30s

@@ -119,6 +119,35 @@ tests:
               summary: "b:4161 does not respond"
               runbook: docs/monitoring.md#raftlookupdmemberdown
 
+  - interval: 1m
+    name: RaftlookupdMemberRestarts
+    input_series:
+      # This member crashes every ten minutes, and some scrapes find it down.
+      - series: 'process_start_time_seconds{job="raftlookupd",instance="a:4161"}'
+        values: '0x8 stale 600x9 1200x8 stale 1800x9 2400x70'
+      # An upgrade, a rollback and a second upgrade.
+      - series: 'process_start_time_seconds{job="raftlookupd",instance="b:4161"}'
+        values: '0x4 300x4 600x4 900x95'
+      - series: 'process_start_time_seconds{job="nsqd",instance="d:9117"}'
+        values: '0+60x110'
+    alert_rule_test:
+      - eval_time: 39m
+        alertname: RaftlookupdMemberRestarts
+        exp_alerts: []
+      - eval_time: 41m
+        alertname: RaftlookupdMemberRestarts
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+            exp_annotations:
+              summary: "a:4161 has restarted at least 4 times in an hour"
+              runbook: docs/monitoring.md#raftlookupdmemberrestarts
+      - eval_time: 75m
+        alertname: RaftlookupdMemberRestarts
+        exp_alerts: []
+
   - interval: 30s
     name: RaftlookupdNoLeader
     input_series:
