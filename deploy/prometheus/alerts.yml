@@ -1,4 +1,5 @@
 # Alerts for raftlookupd. Scrape each cluster as one job, with a name that begins with raftlookupd.
+# Scrape at least once a minute. Every range is long enough for that interval.
 # The annotation "runbook" names a section of the manual, which is in the repository and in /usr/share/doc/raftlookupd.
 groups:
   - name: raftlookupd
@@ -13,10 +14,11 @@ groups:
           runbook: docs/monitoring.md#raftlookupdallmembersdown
 
       # Service discovery drops targets that do not exist, such as unscheduled pods, so `up` is missing instead of 0.
-      # The first part names the jobs that had targets within a day. The second part fires if no job has any.
+      # The first part names the clusters that had targets within a day. The second part fires if no cluster has any.
       - alert: RaftlookupdTargetsMissing
         expr: |
-          (max by (job) (max_over_time(up{job=~"raftlookupd.*"}[1d])) unless on (job) up{job=~"raftlookupd.*"})
+          (max by (job) (max_over_time(up{job=~"raftlookupd.*"}[1d]))
+            unless on (job) up{job=~"raftlookupd.*"})
           or on () absent(up{job=~"raftlookupd.*"})
         for: 1m
         labels:
@@ -63,9 +65,10 @@ groups:
           summary: "{{ $labels.job }} will lose its quorum if one more member fails"
           runbook: docs/monitoring.md#raftlookupdnofailuretolerance
 
+      # rate() needs two scrapes in its range. The range is shorter than "for", so that one stale lookup does not fire.
       - alert: RaftlookupdReadsDegraded
-        expr: sum by (job, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[1m])) > 0
-        for: 2m
+        expr: sum by (job, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[150s])) > 0
+        for: 3m
         labels:
           severity: critical
         annotations:
@@ -73,13 +76,14 @@ groups:
           runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
       # A cluster or member without a leader has other alerts. A member with a slow disk often loses its leader briefly,
-      # which must not reset this alert.
+      # which must not reset this alert, so the range spans two scrapes. With a shorter "for", a member that has lost its
+      # leader for good would fire before the range shows it.
       - alert: RaftlookupdSelfCheckFails
         expr: |
           nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
           unless on (job) max by (job) (nsqlookup_raft_has_leader) == 0
-          unless on (job, instance) max_over_time(nsqlookup_raft_has_leader[1m]) == 0
-        for: 1m
+          unless on (job, instance) max_over_time(nsqlookup_raft_has_leader[2m]) == 0
+        for: 2m
         labels:
           severity: critical
         annotations:
@@ -289,7 +293,8 @@ groups:
       # A member without a leader has an outdated registry.
       - alert: RaftlookupdChannelGap
         expr: |
-          max by (job) (nsqlookup_channel_gaps{state="running"} and on (job, instance) nsqlookup_raft_has_leader == 1) > 0
+          max by (job) (nsqlookup_channel_gaps{state="running"}
+            and on (job, instance) nsqlookup_raft_has_leader == 1) > 0
         for: 2m
         labels:
           severity: warning

@@ -566,6 +566,16 @@ tests:
               summary: "a:4161 serves stale lookups because it reaches no quorum"
               runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
+  - interval: 15s
+    name: A single stale lookup does not fire
+    input_series:
+      - series: 'nsqlookup_reads_total{job="raftlookupd",instance="a:4161",consistency="degraded"}'
+        values: '0x11 1x28'
+    promql_expr_test:
+      - expr: max_over_time(ALERTS{alertstate="firing",alertname="RaftlookupdReadsDegraded"}[10m])
+        eval_time: 10m
+        exp_samples: []
+
   - interval: 30s
     name: RaftlookupdSelfCheckFails
     input_series:
@@ -575,7 +585,7 @@ tests:
       - eval_time: 3m
         alertname: RaftlookupdSelfCheckFails
         exp_alerts: []
-      - eval_time: 4m
+      - eval_time: 5m
         alertname: RaftlookupdSelfCheckFails
         exp_alerts:
           - exp_labels:
@@ -733,6 +743,20 @@ tests:
       - eval_time: 9m
         alertname: RaftlookupdSelfCheckFails
         exp_alerts: []
+
+  - interval: 30s
+    name: A failed self-check does not fire while a member is losing its leader for good
+    input_series:
+      - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="reads_fail"}'
+        values: '0x5 1x14'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="a:4161"}'
+        values: '1x5 0x14'
+      - series: 'nsqlookup_raft_has_leader{job="raftlookupd",instance="b:4161"}'
+        values: '1x20'
+    promql_expr_test:
+      - expr: max_over_time(ALERTS{alertstate="firing",alertname="RaftlookupdSelfCheckFails"}[10m])
+        eval_time: 10m
+        exp_samples: []
 
   - interval: 30s
     name: A gap fires only if it lasts, at a running nsqd, according to a member with a leader
