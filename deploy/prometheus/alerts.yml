@@ -1,30 +1,31 @@
 # Alerts for raftlookupd. Scrape each cluster as one job, with a name that begins with raftlookupd.
+# Clusters can share a job name if their label "namespace" differs, so every aggregation and join keeps both labels.
 # Scrape at least once a minute. Every range is long enough for that interval.
 # The annotation "runbook" names a section of the manual, which is in the repository and in /usr/share/doc/raftlookupd.
 groups:
   - name: raftlookupd
     rules:
       - alert: RaftlookupdAllMembersDown
-        expr: max by (job) (up{job=~"raftlookupd.*"}) == 0
+        expr: max by (job, namespace) (up{job=~"raftlookupd.*"}) == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "No member of {{ $labels.job }} responds"
+          summary: "No member of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} responds"
           runbook: docs/monitoring.md#raftlookupdallmembersdown
 
       # Service discovery drops targets that do not exist, such as unscheduled pods, so `up` is missing instead of 0.
       # The first part names the clusters that had targets within a day. The second part fires if no cluster has any.
       - alert: RaftlookupdTargetsMissing
         expr: |
-          (max by (job) (max_over_time(up{job=~"raftlookupd.*"}[1d]))
-            unless on (job) up{job=~"raftlookupd.*"})
+          (max by (job, namespace) (max_over_time(up{job=~"raftlookupd.*"}[1d]))
+            unless on (job, namespace) up{job=~"raftlookupd.*"})
           or on () absent(up{job=~"raftlookupd.*"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Prometheus finds no members of {{ or $labels.job `any raftlookupd cluster` }}"
+          summary: "Prometheus finds no members of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.job `any raftlookupd cluster` }}"
           runbook: docs/monitoring.md#raftlookupdtargetsmissing
 
       - alert: RaftlookupdMemberDown
@@ -46,28 +47,28 @@ groups:
           runbook: docs/monitoring.md#raftlookupdmemberrestarts
 
       - alert: RaftlookupdNoLeader
-        expr: max by (job) (nsqlookup_raft_has_leader) == 0
+        expr: max by (job, namespace) (nsqlookup_raft_has_leader) == 0
         for: 30s
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} has no leader with a quorum: registrations wait, lookups may be stale"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} has no leader with a quorum: registrations wait, lookups may be stale"
           runbook: docs/monitoring.md#raftlookupdnoleader
 
       - alert: RaftlookupdNoFailureTolerance
         expr: |
-          min by (job) (nsqlookup_failure_tolerance) == 0
-          and max by (job) (nsqlookup_members{role="voter"}) > 2
+          min by (job, namespace) (nsqlookup_failure_tolerance) == 0
+          and max by (job, namespace) (nsqlookup_members{role="voter"}) > 2
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} will lose its quorum if one more member fails"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} will lose its quorum if one more member fails"
           runbook: docs/monitoring.md#raftlookupdnofailuretolerance
 
       # rate() needs two scrapes in its range. The range is shorter than "for", so that one stale lookup does not fire.
       - alert: RaftlookupdReadsDegraded
-        expr: sum by (job, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[150s])) > 0
+        expr: sum by (job, namespace, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[150s])) > 0
         for: 3m
         labels:
           severity: critical
@@ -81,8 +82,8 @@ groups:
       - alert: RaftlookupdSelfCheckFails
         expr: |
           nsqlookup_alarm{type=~"reads_fail|writes_fail"} == 1
-          unless on (job) max by (job) (nsqlookup_raft_has_leader) == 0
-          unless on (job, instance) max_over_time(nsqlookup_raft_has_leader[2m]) == 0
+          unless on (job, namespace) max by (job, namespace) (nsqlookup_raft_has_leader) == 0
+          unless on (job, namespace, instance) max_over_time(nsqlookup_raft_has_leader[2m]) == 0
         for: 2m
         labels:
           severity: critical
@@ -110,26 +111,26 @@ groups:
 
       # increase() extrapolates, so without rounding, three changes would exceed the threshold.
       - alert: RaftlookupdLeaderChanges
-        expr: round(max by (job) (increase(nsqlookup_raft_leader_changes_total[15m]))) > 3
+        expr: round(max by (job, namespace) (increase(nsqlookup_raft_leader_changes_total[15m]))) > 3
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes"
           runbook: docs/monitoring.md#raftlookupdleaderchanges
 
       - alert: RaftlookupdFailedProposals
-        expr: sum by (job) (rate(nsqlookup_raft_proposals_total{result!="committed"}[5m])) > 0.1
+        expr: sum by (job, namespace) (rate(nsqlookup_raft_proposals_total{result!="committed"}[5m])) > 0.1
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} fails to commit {{ $value | humanize }} proposals per second"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} fails to commit {{ $value | humanize }} proposals per second"
           runbook: docs/monitoring.md#raftlookupdfailedproposals
 
       - alert: RaftlookupdSlowDisk
         expr: |
           histogram_quantile(0.99,
-            sum by (job, instance, le) (rate(nsqlookup_raft_log_sync_duration_seconds_bucket[5m]))) > 0.5
+            sum by (job, namespace, instance, le) (rate(nsqlookup_raft_log_sync_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels:
           severity: warning
@@ -140,12 +141,12 @@ groups:
       - alert: RaftlookupdSlowCommits
         expr: |
           histogram_quantile(0.99,
-            sum by (job, le) (rate(nsqlookup_raft_commit_duration_seconds_bucket[5m]))) > 0.25
+            sum by (job, namespace, le) (rate(nsqlookup_raft_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "Commits in {{ $labels.job }} take {{ $value | humanizeDuration }}"
+          summary: "Commits in {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} take {{ $value | humanizeDuration }}"
           runbook: docs/monitoring.md#raftlookupdslowcommits
 
       - alert: RaftlookupdWritesSlow
@@ -185,7 +186,7 @@ groups:
           runbook: docs/monitoring.md#raftlookupdreadonly
 
       - alert: RaftlookupdDamageFound
-        expr: sum by (job, instance) (increase(nsqlookup_scrub_damage_total[1h])) > 0
+        expr: sum by (job, namespace, instance) (increase(nsqlookup_scrub_damage_total[1h])) > 0
         labels:
           severity: warning
         annotations:
@@ -193,7 +194,7 @@ groups:
           runbook: docs/monitoring.md#raftlookupddamagefound
 
       - alert: RaftlookupdDiskErrors
-        expr: sum by (job, instance) (increase(nsqlookup_storage_errors_total[15m])) > 0
+        expr: sum by (job, namespace, instance) (increase(nsqlookup_storage_errors_total[15m])) > 0
         labels:
           severity: warning
         annotations:
@@ -219,42 +220,42 @@ groups:
 
       # Every member reports on all, so this also names a new member that is not scraped yet.
       - alert: RaftlookupdSecuritySettingsDiffer
-        expr: max by (job, member) (nsqlookup_security_settings_differ) == 1
+        expr: max by (job, namespace, member) (nsqlookup_security_settings_differ) == 1
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.member }} does not have the same security settings as the other members"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.member }} does not have the same security settings as the other members"
           runbook: docs/monitoring.md#raftlookupdsecuritysettingsdiffer
 
       - alert: RaftlookupdMemberBehind
-        expr: max by (job, peer) (nsqlookup_peer_lag_entries) > 10000
+        expr: max by (job, namespace, peer) (nsqlookup_peer_lag_entries) > 10000
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.peer }} is behind by {{ $value | humanize }} log entries"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.peer }} is behind by {{ $value | humanize }} log entries"
           runbook: docs/monitoring.md#raftlookupdmemberbehind
 
       - alert: RaftlookupdSessionsDropped
         expr: |
-          sum by (job) (nsqlookup_nsqd_sessions)
-            < 0.5 * sum by (job) (nsqlookup_nsqd_sessions offset 10m)
+          sum by (job, namespace) (nsqlookup_nsqd_sessions)
+            < 0.5 * sum by (job, namespace) (nsqlookup_nsqd_sessions offset 10m)
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} has lost more than half of its nsqd connections"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} has lost more than half of its nsqd connections"
           runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
       # A member without a leader may not know that the name was restored.
       - alert: RaftlookupdDeclaredNameMissing
-        expr: max by (job) (nsqlookup_declarations_missing unless nsqlookup_raft_has_leader == 0) > 0
+        expr: max by (job, namespace) (nsqlookup_declarations_missing unless nsqlookup_raft_has_leader == 0) > 0
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "A declared topic or channel of {{ $labels.job }} was deleted: run raftlookupd idle"
+          summary: "A declared topic or channel of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} was deleted: run raftlookupd idle"
           runbook: docs/monitoring.md#raftlookupddeclarednamemissing
 
       - alert: RaftlookupdBackupsFail
@@ -293,23 +294,23 @@ groups:
       # A member without a leader has an outdated registry.
       - alert: RaftlookupdChannelGap
         expr: |
-          max by (job) (nsqlookup_channel_gaps{state="running"}
-            and on (job, instance) nsqlookup_raft_has_leader == 1) > 0
+          max by (job, namespace) (nsqlookup_channel_gaps{state="running"}
+            and on (job, namespace, instance) nsqlookup_raft_has_leader == 1) > 0
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "nsqds of {{ $labels.job }} lack declared channels, which can miss messages: run raftlookupd doctor"
+          summary: "nsqds of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} lack declared channels, which can miss messages: run raftlookupd doctor"
           runbook: docs/monitoring.md#raftlookupdchannelgap
 
       # Members retry at least every 30 seconds, and an nsqd that has stopped no longer counts.
       - alert: RaftlookupdRepairsFail
-        expr: max by (job) (nsqlookup_channel_repair_unreachable_nsqds) > 0
+        expr: max by (job, namespace) (nsqlookup_channel_repair_unreachable_nsqds) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "Members of {{ $labels.job }} cannot repair the channels of some nsqds: run raftlookupd doctor"
+          summary: "Members of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} cannot repair the channels of some nsqds: run raftlookupd doctor"
           runbook: docs/monitoring.md#raftlookupdrepairsfail
 
       - alert: RaftlookupdTopicLeftPaused
@@ -323,11 +324,11 @@ groups:
 
       - alert: RaftlookupdBackupOld
         expr: |
-          time() - max by (job) (nsqlookup_backup_last_success_timestamp_seconds > 0) > 2 * 86400
+          time() - max by (job, namespace) (nsqlookup_backup_last_success_timestamp_seconds > 0) > 2 * 86400
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} has not written a scheduled backup for {{ $value | humanizeDuration }}"
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} has not written a scheduled backup for {{ $value | humanizeDuration }}"
           runbook: docs/monitoring.md#raftlookupdbackupold
 
       - alert: RaftlookupdCertificateExpires

@@ -49,3 +49,16 @@ tests:
             exp_annotations:
               summary: "The certificate in --tls-cert of a:4161 expires in 13d 12h 0m 0s"
               runbook: docs/monitoring.md#raftlookupdcertificateexpires
+
+  - interval: 1h
+    name: A recent backup of one cluster does not count for another
+    input_series:
+      - series: 'nsqlookup_backup_last_success_timestamp_seconds{job="raftlookupd",namespace="live",instance="a"}'
+        values: '1x50'
+      - series: 'nsqlookup_backup_last_success_timestamp_seconds{job="raftlookupd",namespace="staging",instance="a"}'
+        values: '1+3600x50'
+    promql_expr_test:
+      - expr: count by (namespace, alertname) (ALERTS{alertstate="firing",namespace!=""})
+        eval_time: 50h
+        exp_samples:
+          - { labels: '{namespace="live",alertname="RaftlookupdBackupOld"}', value: 1 }

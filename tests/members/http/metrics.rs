@@ -119,7 +119,11 @@ fn prometheus_finds_the_nsqds() {
 #[test]
 fn each_alert_fires_when_it_should() {
     let mut tests = String::new();
-    for file in ["alerts_test.yml", "alerts_long_test.yml"] {
+    for file in [
+        "alerts_test.yml",
+        "alerts_long_test.yml",
+        "alerts_shared_test.yml",
+    ] {
         let path = deploy_path(&format!("prometheus/{file}"));
         promtool(&["test", "rules", path.to_str().unwrap()], "");
         tests += &std::fs::read_to_string(path).unwrap();
@@ -133,8 +137,29 @@ fn each_alert_fires_when_it_should() {
         .collect();
     assert!(names.len() > 10, "{names:?}");
     for name in names {
+        // The tests with several clusters name each alert in this form.
+        assert_contains(&tests, &format!("alertname=\"{name}\""));
         assert_contains(&tests, &format!("alertname: {name}\n"));
         assert_contains(&guide, &format!("`{name}`"));
+    }
+}
+
+/// The manifests use one job name in every namespace, so a query without the namespace would mix two clusters.
+#[test]
+fn dashboards_show_one_cluster_at_a_time() {
+    for file in ["grafana/cluster.json", "grafana/registry.json"] {
+        let text = std::fs::read_to_string(deploy_path(file)).unwrap();
+        let dashboard: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let variables = dashboard["templating"]["list"].as_array().unwrap();
+        let names = Vec::from_iter(variables.iter().map(|variable| &variable["name"]));
+        assert_eq!(names, ["datasource", "job", "namespace"], "{file}");
+        let queries = Vec::from_iter(text.lines().filter(|line| line.contains(r#""expr":"#)));
+        assert!(queries.len() > 10, "{file}");
+        for query in queries {
+            let metrics = ["nsqlookup_", "process_", "(up"].map(|name| query.matches(name).count());
+            let selectors = query.matches(r#"{job=\"$job\",namespace=\"$namespace\""#);
+            assert_eq!(selectors.count(), metrics.iter().sum::<usize>(), "{query}");
+        }
     }
 }
 
