@@ -8,6 +8,8 @@ resources:
   - services.yaml
   - disruption-budget.yaml
   - network-policy.yaml
+configurations:
+  - name-references.yaml
 #components:
 #  - monitoring     # needs the Prometheus operator
 #  - beside-chart   # if the Helm chart is installed in the same namespace

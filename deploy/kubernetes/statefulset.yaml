@@ -51,8 +51,8 @@ spec:
           # Members find each other by names, because pods get new addresses.
           args:
             - --name=$(POD_NAME)
-            - --broadcast-address=$(POD_NAME).raftlookupd.$(POD_NAMESPACE).svc
-            - --initial-cluster=raftlookupd-0=raftlookupd-0.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-1=raftlookupd-1.raftlookupd.$(POD_NAMESPACE).svc:4162,raftlookupd-2=raftlookupd-2.raftlookupd.$(POD_NAMESPACE).svc:4162
+            - --broadcast-address=$(POD_NAME).$(SET_NAME).$(POD_NAMESPACE).svc
+            - --initial-cluster=$(SET_NAME)-0=$(SET_NAME)-0.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-1=$(SET_NAME)-1.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-2=$(SET_NAME)-2.$(SET_NAME).$(POD_NAMESPACE).svc:4162
             - --data-path=/data
           env:
             # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
@@ -64,6 +64,11 @@ spec:
             # Recommended: see docs/repairs.md.
             #- name: RAFTLOOKUPD_REPAIR_CHANNELS
             #  value: "on"
+            # The StatefulSet and its headless Service share this name. kustomize renames these two values with the Services.
+            - name: SET_NAME
+              value: raftlookupd
+            - name: HTTP_SERVICE
+              value: raftlookupd-http
             - name: POD_NAME
               valueFrom:
                 fieldRef:
@@ -87,7 +92,7 @@ spec:
                 - -c
                 - |
                   # Succeeds when Kubernetes may count this member as available, and stop the next one.
-                  service=${POD_NAME%-*}-http:4161
+                  service=${HTTP_SERVICE}:4161
                   begin=$(date +%s)
                   others_serve() {
                     raftlookupd health --endpoint="$service" || { sleep 2 && raftlookupd health --endpoint="$service"; }

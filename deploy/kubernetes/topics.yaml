@@ -32,8 +32,11 @@ spec:
           image: raftlookupd:0.11.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
+            # If an overlay renames this Service, enter the new name here, or add this file to the overlay's resources.
+            - name: HTTP_SERVICE
+              value: raftlookupd-http
             - name: RAFTLOOKUPD_ENDPOINTS
-              value: raftlookupd-http:4161
+              value: $(HTTP_SERVICE):4161
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
