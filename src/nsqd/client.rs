@@ -264,7 +264,7 @@ impl NsqdClient {
 
     /// The addresses of the connected publishers, of any topic. `topic` only makes the response smaller.
     pub(crate) async fn publishers(&self, topic: Option<&str>) -> Result<Vec<String>, NsqdError> {
-        let target = stats_target("json", topic, true);
+        let target = stats_target(StatsFormat::Json, topic, true);
         let response = self
             .send(
                 Method::GET,
@@ -285,7 +285,7 @@ impl NsqdClient {
         includes_clients: bool,
         max_bytes: usize,
     ) -> Result<NsqdStats, NsqdError> {
-        let target = stats_target("json", topic, includes_clients);
+        let target = stats_target(StatsFormat::Json, topic, includes_clients);
         let response = self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
@@ -300,7 +300,7 @@ impl NsqdClient {
         max_bytes: usize,
     ) -> Result<Option<Duration>, NsqdError> {
         // The JSON form has only the time of the start, which would have to be compared with another clock.
-        let target = stats_target("text", Some(topic), false);
+        let target = stats_target(StatsFormat::Text, Some(topic), false);
         match self
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await
@@ -481,7 +481,18 @@ pub(crate) fn is_unusable(ip: IpAddr) -> bool {
     is_local || ip.is_unspecified() || ip.is_multicast() || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
-fn stats_target(format: &str, topic: Option<&str>, includes_clients: bool) -> String {
+/// The forms in which an nsqd serves /stats.
+#[derive(Clone, Copy)]
+enum StatsFormat {
+    Json,
+    Text,
+}
+
+fn stats_target(format: StatsFormat, topic: Option<&str>, includes_clients: bool) -> String {
+    let format = match format {
+        StatsFormat::Json => "json",
+        StatsFormat::Text => "text",
+    };
     let mut target =
         format!("/stats?format={format}&include_clients={includes_clients}&include_mem=false");
     target.extend(topic.map(|topic| format!("&{}", name_query(topic, None))));
