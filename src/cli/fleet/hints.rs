@@ -248,8 +248,8 @@ pub(crate) fn warn_of_missing(pins: &[PinnedName]) {
             "warning: the set {set} declares {problem}"
         )));
     }
+    print_note("to restore the name, run raftlookupd apply FILE --on-nsqds");
     print_note(
         "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
     );
-    print_note("otherwise, run raftlookupd apply FILE --on-nsqds to restore the name");
 }
