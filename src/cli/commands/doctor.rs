@@ -59,7 +59,7 @@ Each finding comes with advice, and ends with one of these kinds:
 These kinds are warnings:
   nsqd-unhealthy     An nsqd reports that its last write has failed, for example on a full disk.
   channel-unlisted   An nsqd has a channel that the registry does not list for it.
-  channel-leftover   The registry has an undeclared channel that none of its topic's nsqds has.
+  channel-leftover   An undeclared channel gets no messages, because none of its topic's nsqds has it.
   no-consumer        A channel has messages, but no consumer.
   no-channel         A topic has messages, but no channel.
   paused             A topic or channel is paused.
@@ -118,13 +118,11 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     }
     let mut found_queues = on_nsqds.queues();
     warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
-    if on_nsqds.knowledge(&[]).covers_all_nsqds() {
-        warnings.extend(
-            found_queues
-                .iter()
-                .filter_map(queues::check_leftover_channel),
-        );
-    }
+    warnings.extend(
+        found_queues
+            .iter()
+            .filter_map(queues::check_leftover_channel),
+    );
     for queue in found_queues {
         queues::check_queue(
             &queue,

@@ -32,9 +32,10 @@ Examples:
 
 MESSAGES are queued, in flight or deferred. A row without a channel has those that wait in the topic.
 CONSUMERS counts connections. NSQDS says how many of the topic's nsqds have the channel.
-PROBLEMS: missing (an nsqd lacks a declared channel), unlisted (the registry does not list what an nsqd has),
-no consumer, no channel, paused, or negative depth. raftlookupd doctor names the nsqds and the remedies. If a
-deleted channel was declared again, it is shown as unlisted on at most ten nsqds.
+PROBLEMS: gets no messages (none of the topic's nsqds has the channel), missing (an nsqd lacks a declared
+channel), unlisted (the registry does not list what an nsqd has), no consumer, no channel, paused, or negative
+depth. raftlookupd doctor names the nsqds and the remedies. If a deleted channel was declared again, it is shown
+as unlisted on at most ten nsqds.
 If an nsqd cannot be asked, shares its address with another nsqd, or reports a negative depth, the result is
 incomplete: the sums are lower bounds, and begin with >=.
 With --nsqd, a warning names the publishers that are still connected over TCP.
@@ -98,6 +99,12 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         return Err(CliError::new(FailureKind::NotFound, reason));
     }
     queues.retain(|queue| command.nsqd.is_none() || queue.topic_nsqds > 0);
+    if command.nsqd.is_some() || list_error.is_some() {
+        // An nsqd that was not asked may have the channel.
+        for queue in &mut queues {
+            queue.gets_no_messages = false;
+        }
+    }
     arrange(&mut queues);
     let result = json!({
         "complete": is_complete,
@@ -188,6 +195,7 @@ fn arrange(queues: &mut Vec<Queue<'_>>) {
     });
     queues.sort_by_key(|queue| {
         (
+            !queue.gets_no_messages,
             queue.problems.is_empty(),
             !queue.has(QueueProblem::Missing),
             Reverse(queue.messages),
@@ -212,9 +220,11 @@ fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
     ];
     let mut rows = vec![header.map(String::from)];
     for queue in queues {
-        let problems = queue.problems.iter().map(|(problem, nsqds)| {
+        let mut problems =
+            Vec::from_iter(queue.gets_no_messages.then(|| "gets no messages".into()));
+        problems.extend(queue.problems.iter().map(|(problem, nsqds)| {
             format!("{} on {}", label(*problem), pluralize(nsqds.len(), "nsqd"))
-        });
+        }));
         rows.push([
             queue.topic.into(),
             queue.channel.unwrap_or("-").into(),
@@ -225,7 +235,7 @@ fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
             queue.channel.map_or("-".into(), |_| sum(queue.consumers)),
             format!("{}/{}", queue.nsqds, sum(queue.topic_nsqds as u64)),
             if queue.declared { "yes" } else { "no" }.into(),
-            join_or(&problems.collect::<Vec<_>>(), ", ", "-"),
+            join_or(&problems, ", ", "-"),
         ]);
     }
     format_table(&rows)

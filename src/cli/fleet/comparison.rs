@@ -73,6 +73,9 @@ pub(crate) struct Queue<'a> {
     /// How many nsqds have the topic.
     pub(crate) topic_nsqds: usize,
     pub(crate) declared: bool,
+    /// Whether it is a durable channel that is known to be on none of its topic's nsqds.
+    #[serde(skip)]
+    pub(crate) gets_no_messages: bool,
     /// Each problem with the addresses of its nsqds.
     pub(crate) problems: BTreeMap<QueueProblem, Vec<&'a str>>,
 }
@@ -80,6 +83,14 @@ pub(crate) struct Queue<'a> {
 impl<'a> Queue<'a> {
     pub(crate) fn has(&self, problem: QueueProblem) -> bool {
         self.problems.contains_key(&problem)
+    }
+
+    /// Whether it is a durable channel that none of its topic's nsqds has reported. A channel of a topic without nsqds
+    /// misses nothing, and may have been created in advance.
+    pub(super) fn is_unreported_channel(&self) -> bool {
+        self.channel.is_some_and(|channel| !is_ephemeral(channel))
+            && self.nsqds == 0
+            && self.topic_nsqds > 0
     }
 
     /// Whether the queue is this channel, or belongs to this topic.

@@ -24,7 +24,19 @@ pub(crate) struct FleetSurvey {
 
 impl FleetSurvey {
     pub(crate) fn queues(&self) -> Vec<Queue<'_>> {
-        compare(&self.registry, &self.reports)
+        let mut queues = compare(&self.registry, &self.reports);
+        for queue in &mut queues {
+            queue.gets_no_messages = queue.is_unreported_channel() && self.covers(queue.topic);
+        }
+        queues
+    }
+
+    /// Whether no nsqd that has failed may have this topic.
+    fn covers(&self, topic: &str) -> bool {
+        self.failures.keys().all(|address| {
+            let registered = self.registry.nsqds.get(address);
+            registered.is_some_and(|registered| !registered.topics.contains(topic))
+        })
     }
 
     /// What is known about these of its queues.

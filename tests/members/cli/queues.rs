@@ -30,11 +30,11 @@ fn queues_sums_the_nsqds_and_lists_problems_first() {
         member.cli("queues").expect_code(0).stdout,
         "\
 TOPIC   CHANNEL    MESSAGES  CONSUMERS  NSQDS  DECLARED  PROBLEMS
+orders  abandoned  0         0          0/2    no        gets no messages
 orders  billing    10        2          1/2    yes       missing on 1 nsqd
 orders  old        30        0          2/2    no        no consumer on 2 nsqds
 mails   -          7         -          1/1    no        no channel on 1 nsqd
 clicks  count      500       2          1/1    no        -
-orders  abandoned  0         0          0/2    no        -
 messages: 547, nsqds: 2
 "
     );
@@ -153,6 +153,32 @@ fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
     unreachable.register("orders", "").unwrap();
     let result = member.cli("doctor --output=json").expect_code(1).json();
     assert!(!result["warnings"].to_string().contains(KIND), "{result}");
+}
+
+#[test]
+fn a_channel_on_none_of_its_topics_nsqds_is_first_said_to_get_no_messages() {
+    let member = start();
+    member.post_ok("/channel/create?topic=orders&channel=shipping");
+    let nsqd = ImitatedNsqd::start(&member, &["orders/audit"]);
+    // An nsqd that cannot be asked does not matter, because it lacks the topic.
+    let other = ImitatedNsqd::start(&member, &["mails/send"]);
+    other.intercept(|path, _| (path == "/stats").then(|| (500, String::new())));
+    member
+        .cli("queues")
+        .expect_stdout(1, "yes       gets no messages, missing on 1 nsqd\n")
+        .expect_stdout(1, "no        gets no messages\n");
+    let text = member
+        .cli("doctor")
+        .expect_stdout(1, "orders/billing: gets no messages")
+        .expect_stdout(1, "orders/shipping: gets no messages")
+        .stdout;
+    let advice = text.lines().find(|line| line.contains("channel delete"));
+    let (before_deletion, _) = advice.unwrap().split_once("channel delete").unwrap();
+    assert_contains(before_deletion, "apply FILE --on-nsqds");
+
+    // The view of one nsqd says nothing about the others.
+    let output = member.cli(&format!("queues --nsqd={}", nsqd.address));
+    assert!(!output.stdout.contains("gets no messages"), "{output:?}");
 }
 
 /// Makes an nsqd add these fields to its statistics.

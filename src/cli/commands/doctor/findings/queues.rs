@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use raftlookupd_raft::storage::registry::values::is_ephemeral;
-
 use super::Finding;
 use crate::cli::commands::doctor::survey::SurveyedNsqd;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
@@ -50,9 +48,7 @@ pub(crate) fn check_queue(
             (QueueProblem::Missing, _) => (
                 &mut *findings,
                 "channel-gap",
-                format!(
-                    "is declared, but does not exist on {nsqds}, and misses the messages there"
-                ),
+                describe_gap(queue, &nsqds),
                 gap_advice(&command("create"), has_repairs),
             ),
             (QueueProblem::Unlisted, None) => (
@@ -104,17 +100,17 @@ pub(crate) fn check_queue(
     }
 }
 
-/// Returns a warning for an undeclared channel that only the registry still has. Call it only if all nsqds have responded.
+/// Returns a warning for an undeclared channel that only the registry has. A declared one is a gap.
 pub(crate) fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
-    let channel = queue.channel.filter(|channel| !is_ephemeral(channel))?;
-    // A channel of a topic without nsqds may have been created in advance.
-    if queue.declared || queue.nsqds > 0 || queue.topic_nsqds == 0 {
-        return None;
-    }
-    let problem = "is in the registry, but on none of its topic's nsqds, so the next nsqd that creates the topic will get it";
+    let channel = queue
+        .channel
+        .filter(|_| queue.gets_no_messages && !queue.declared)?;
+    let problem =
+        "gets no messages, because it is in the registry, but on none of its topic's nsqds";
+    // A channel that its consumers still wait for looks exactly like one that was retired.
     let advice = format!(
-        "If it is no longer needed, run raftlookupd channel delete {} {}. Otherwise, add it to your file of topics, and run \
-         raftlookupd apply FILE --on-nsqds.",
+        "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds. If it is no longer needed, run \
+         raftlookupd channel delete {} {}.",
         shell_quote(queue.topic),
         shell_quote(channel)
     );
@@ -135,6 +131,14 @@ pub(crate) fn check_health(nsqd: &str, stats: &NsqdStats) -> Option<Finding> {
     );
     let advice = "Check the nsqd's disk, because it may refuse or lose messages. It reports this until its next successful write.";
     Some(Finding::new("nsqd-unhealthy", nsqd, problem, advice))
+}
+
+fn describe_gap(queue: &Queue<'_>, nsqds: &str) -> String {
+    if queue.gets_no_messages {
+        format!("gets no messages: it is declared, but does not exist on {nsqds}")
+    } else {
+        format!("is declared, but does not exist on {nsqds}, and misses the messages there")
+    }
 }
 
 fn gap_advice(create_command: &str, has_repairs: bool) -> String {

@@ -106,18 +106,23 @@ pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> 
         })
         .map(|queue| queue.topic)
         .collect();
-    let waiting: Vec<&Vec<&str>> = queues
+    let waiting: BTreeMap<&str, Vec<&str>> = queues
         .iter()
         .filter(|queue| queue.channel.is_none() && repairable.contains(queue.topic))
-        .filter_map(|queue| queue.problems.get(&QueueProblem::Unlisted))
+        .filter_map(|queue| {
+            let nsqds = queue.problems.get(&QueueProblem::Unlisted)?;
+            Some((queue.topic, nsqds.clone()))
+        })
         .collect();
     let topics = waiting.len();
-    let nsqds: BTreeSet<&str> = waiting.into_iter().flatten().copied().collect();
+    let nsqds: BTreeSet<&str> = waiting.values().flatten().copied().collect();
     // The other topics of these nsqds may be paused right now, or so newly listed that they have no consumers.
     for queue in queues
         .iter_mut()
         .filter(|queue| repairable.contains(queue.topic))
     {
+        // The messages wait in the topic until the repair has created its channels.
+        queue.gets_no_messages &= !waiting.contains_key(queue.topic);
         queue.problems.retain(|problem, affected| {
             affected
                 .retain(|nsqd| *problem == QueueProblem::NegativeDepth || !nsqds.contains(nsqd));
@@ -239,11 +244,13 @@ mod tests {
             .map(|(topic, channel, problem, nsqds)| Queue {
                 topic,
                 channel,
+                gets_no_messages: problem == Missing,
                 problems: [(problem, nsqds)].into(),
                 ..Queue::default()
             });
             let warning = take_waiting_topics(&survey, &mut queues);
             assert_eq!(warning.is_some(), withheld_registrations > 0);
+            assert_eq!(queues[1].gets_no_messages, warning.is_none());
             let left = queues
                 .iter()
                 .flat_map(|queue| queue.problems.values())
