@@ -52,6 +52,28 @@ pub struct Names {
     pub topics: BTreeMap<String, Vec<String>>,
 }
 
+/// The response of `/coverage`.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct Coverage {
+    /// The channels of each topic, by name. A requested topic that does not exist has no channels. Pending
+    /// registrations are not included.
+    pub topics: BTreeMap<String, BTreeMap<String, ChannelCoverage>>,
+}
+
+/// Which of the connected nsqds that have registered a topic have also registered one of its channels.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct ChannelCoverage {
+    /// The number of nsqds that have the channel.
+    pub present: usize,
+    /// The number of nsqds that lack the channel. The channel does not get their messages.
+    pub missing: usize,
+    /// The addresses and TCP ports of all nsqds that lack the channel. Omitted without the `channel` argument.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_on: Option<Vec<String>>,
+}
+
 /// The response of `/channels`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]

@@ -7,10 +7,11 @@
 //! Pending registrations are merged in. They are collected before the registry is read, so the registry may already
 //! contain some of them.
 //!
-//! `bodies` assembles each response: `paging` reads the registry, `merge` adds what is pending, `json` writes the items,
-//! and `reuse` copies the pages that have not changed.
+//! `bodies` and `coverage` assemble the responses: `paging` reads the registry, `merge` adds what is pending, `json`
+//! writes the items, and `reuse` copies the pages that have not changed.
 
 mod bodies;
+mod coverage;
 mod json;
 mod merge;
 mod paging;

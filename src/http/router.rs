@@ -89,6 +89,7 @@ pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
         .get("/gaps", READ, explain::gaps)
         .get("/idle", READ, explain::idle)
         .get("/names", READ, lists::names)
+        .get("/coverage", READ, lists::coverage)
         .get("/nsqds", READ, lists::nsqds)
         .get("/prometheus/targets", READ, lists::scrape_targets)
         .get("/pinned", READ, lists::pinned)

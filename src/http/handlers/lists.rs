@@ -1,5 +1,5 @@
 //! Serves GET /lookup, which consumers poll for the producers of a topic, /watch, which streams changes of the
-//! producers, and the listings: /topics, /channels, /names, /nodes, /debug, /nsqds, /pinned, and
+//! producers, and the listings: /topics, /channels, /names, /coverage, /nodes, /debug, /nsqds, /pinned, and
 //! /prometheus/targets.
 
 use std::time::Duration;
@@ -103,6 +103,29 @@ pub(in crate::http) async fn names(
     let pool = PoolKind::Registry;
     let response = read.respond_large(&state, &client, pool, None, |registry, writer| {
         registry.write_all_names(writer)?;
+        Ok(false)
+    });
+    Ok(response.await)
+}
+
+/// GET /coverage[?topic=TOPIC[&channel=CHANNEL]].
+pub(in crate::http) async fn coverage(
+    State(state): State<SharedState>,
+    client: ClientSocket,
+    query: QueryParams,
+) -> Result<ApiResponse, HttpError> {
+    let topic = query.optional_name("topic")?;
+    let channel = query.optional_name("channel")?;
+    if topic.is_none() && channel.is_some() {
+        return Err(HttpError::InvalidArg("channel"));
+    }
+    let scope = ReceiptScope::topic_or_all(topic.as_deref());
+    let consistency = Consistency::from_params(&query)?;
+    let read = begin_read(&state, scope, consistency, BARRIER_TIMEOUT).await?;
+    // Even for one topic, this must not delay the lookups that consumers wait for in the other pool.
+    let pool = PoolKind::Registry;
+    let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
+        registry.write_coverage(topic.as_deref(), channel.as_deref(), writer)?;
         Ok(false)
     });
     Ok(response.await)

@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
-use raftlookupd_raft::storage::registry::db::OwnedProducer;
+use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::json::write_producer;
 use super::*;
-use crate::api::{Channels, ListedNsqd, Lookup, Nodes, Producer, Registrations, Topics};
+use crate::api::{Channels, Coverage, ListedNsqd, Lookup, Nodes, Producer, Registrations, Topics};
 use crate::nsqd::owner::PendingNsqd;
 
 const QUERY_CONTEXT: QueryContext = QueryContext {
@@ -190,6 +190,72 @@ where
     let parsed = serde_json::from_str(&whole).unwrap();
     assert_eq!(serde_json::to_string(&parsed).unwrap(), whole);
     Some(parsed)
+}
+
+fn coverage(db: &RegistrationDb, only: Option<(&str, &str)>, names_per_page: usize) -> Coverage {
+    let no_pending = PendingRegistrations::default();
+    let mut registry = RegistryView::new(db, &no_pending, QUERY_CONTEXT);
+    registry.names_per_page = names_per_page;
+    let ((topic, channel), mut body) = (only.unzip(), Vec::new());
+    registry.write_coverage(topic, channel, &mut body).unwrap();
+    serde_json::from_slice(&body).unwrap()
+}
+
+#[test]
+fn coverage_and_gaps_name_the_same_nsqds() {
+    let (no_pending, mut incomplete) = (PendingRegistrations::default(), 0);
+    for db in (0..60).map(random_registry) {
+        let registry = RegistryView::new(&db, &no_pending, QUERY_CONTEXT);
+        let lacking = |topic: &str, channel: &str| {
+            let gaps = registry.gaps(GapFilter {
+                topic: Some(topic.into()),
+                channel: Some(channel.into()),
+                producer: None,
+            });
+            Vec::from_iter(gaps.into_iter().flat_map(|gap| gap.examples))
+        };
+        let topics = coverage(&db, None, 2).topics;
+        assert!(topics.keys().eq(db.topics()));
+        for (topic, channels) in topics {
+            assert!(channels.keys().eq(db.channels(&topic).unwrap()));
+            let nsqds = lacking(&topic, "on-no-nsqd").len();
+            for (channel, counted) in channels {
+                let expected = lacking(&topic, &channel);
+                assert_eq!(counted.missing, expected.len());
+                assert_eq!(counted.present + counted.missing, nsqds);
+                assert_eq!(counted.missing_on, None);
+                let named = coverage(&db, Some((&topic, &channel)), 2);
+                assert_eq!(named.topics[&topic][&channel].missing_on, Some(expected));
+                incomplete += counted.missing;
+            }
+        }
+    }
+    assert!(incomplete > 0);
+}
+
+#[test]
+fn coverage_counts_each_nsqd_once_across_pages_and_members() {
+    let mut db = RegistrationDb::new();
+    for member in 1..=2 {
+        let events = (0..600).flat_map(|host| {
+            let attach = Event::Attach {
+                producer: producer(host),
+                remote_address: format!("h{host}:{member}"),
+                info: PeerInfo::default(),
+                at: 0,
+            };
+            // Only the second member knows of the channel, which every third nsqd has.
+            let claim = Event::Claim {
+                producer: producer(host),
+                topic: "a".into(),
+                channel: (member == 2 && host % 3 == 0).then(|| "c".into()),
+            };
+            [attach, claim]
+        });
+        apply(&mut db, member, 1, events.collect());
+    }
+    let counted = &coverage(&db, None, 100).topics["a"]["c"];
+    assert_eq!((counted.present, counted.missing), (200, 400));
 }
 
 #[test]

@@ -86,6 +86,7 @@ async fn reads_changes_and_backups_wait_for_earlier_receipts() {
         check("GET", "/nsqds", true),
         check("GET", "/explain?topic=orders", true),
         check("GET", "/gaps", true),
+        check("GET", "/coverage", true),
         check("GET", "/events", true),
         check("POST", "/channel/delete?topic=orders&channel=a", true),
         check("POST", "/topic/tombstone?topic=orders&node=h1:4151", true),

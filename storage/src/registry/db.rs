@@ -52,6 +52,7 @@ mod change_set;
 mod channels;
 mod check;
 mod claims;
+mod coverage;
 mod explain;
 mod gaps;
 mod history;

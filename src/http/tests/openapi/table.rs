@@ -7,8 +7,8 @@ use schemars::{JsonSchema, Schema};
 use serde_json::{Value, json};
 
 use crate::api::{
-    ChangedMember, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained, History,
-    IdleNames, Info, Lookup, Members, Names, Nodes, Nsqds, PinnedNames, Registrations,
+    ChangedMember, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Coverage, Explained,
+    History, IdleNames, Info, Lookup, Members, Names, Nodes, Nsqds, PinnedNames, Registrations,
     ScrapeTargets, Topics,
 };
 use crate::auth::AuthError;
@@ -153,6 +153,8 @@ arguments! {
     "Check only this topic."
     GAP_CHANNEL "channel" false (Name) "billing" ["bad!"]
     "Check only this channel, even if it is not declared. It requires `topic`."
+    COVERAGE_CHANNEL "channel" false (Name) "billing" ["bad!"]
+    "Check only this channel, and name the nsqds that lack it. It requires `topic`."
     GAP_PRODUCER "producer" false (HOST_AND_PORT) "h1:4150" ["h1"]
     "Check only this nsqd, given as its broadcast address and its TCP port."
     ONE_CHANNEL "channel" false (Name) "billing" ["bad!"]
@@ -335,6 +337,8 @@ pub(super) fn operations() -> Vec<Operation> {
             "Returns the event history: what changed, when, and who caused it."
             "GET /gaps" (GAP_TOPIC, GAP_CHANNEL, GAP_PRODUCER, CONSISTENCY) json::<ChannelGaps>() => [Busy, ResponseTooLarge]
             "Lists the declared channels that an nsqd lacks, although it has their topic."
+            "GET /coverage" (GAP_TOPIC, COVERAGE_CHANNEL, CONSISTENCY) json::<Coverage>() => [Busy, ResponseTooLarge]
+            "Counts, for each channel, the nsqds of its topic that have it and that lack it."
             "GET /idle" (DRY_RUN, CONSISTENCY) json::<IdleNames>() => []
             "Lists the topics and channels that have no nsqd, and when they expire."
             "GET /pinned" (SET, CONSISTENCY) json::<PinnedNames>() => [Busy, ResponseTooLarge]

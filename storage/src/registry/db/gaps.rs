@@ -5,15 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::RegistrationDb;
 use super::channels::ChannelRef;
-use super::topic::{Topic, TopicClaim};
-use super::{Producer, RegistrationDb};
+use super::coverage::{ConnectedNsqd, MAX_CLAIMS_PER_STEP, MAX_PAIRS_PER_STEP};
+use super::topic::Topic;
 use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{ProducerId, UnixMillis};
 
-/// Limit of the pairs of a claim and a channel that one step compares.
-const MAX_PAIRS_PER_STEP: usize = 4_096;
-const MAX_CLAIMS_PER_STEP: usize = 512;
 const MAX_CHANNELS_PER_STEP: usize = 128;
 
 /// How many of the nsqds that lack a channel are named.
@@ -142,15 +140,18 @@ impl GapScan {
             if are_all_listed && claim.channels.len() == topic.channels.len() {
                 continue;
             }
-            suspects.extend(self.suspect(db, topic, *number));
+            let only = self.filter.producer.as_ref();
+            let nsqd = db.connected_nsqd(topic, *number);
+            suspects.extend(nsqd.filter(|nsqd| only.is_none_or(|id| *id == nsqd.producer.row.id)));
             if suspects.len() * channels.len() >= MAX_PAIRS_PER_STEP {
                 next = Some(*number);
                 break;
             }
         }
         for (channel, listed) in channels.iter().zip(listed) {
-            let lacks =
-                |suspect: &&Suspect<'_>| listed.is_none_or(|listed| !suspect.has_claimed(listed));
+            let lacks = |suspect: &&ConnectedNsqd<'_>| {
+                listed.is_none_or(|listed| !suspect.has_claimed(listed))
+            };
             let mut lacking = suspects.iter().filter(lacks).peekable();
             if lacking.peek().is_some() {
                 let gap = self
@@ -158,7 +159,7 @@ impl GapScan {
                     .entry((name.to_string(), channel.clone()))
                     .or_default();
                 for suspect in lacking {
-                    gap.add(suspect);
+                    gap.add(suspect, self.now);
                     if let Some(listed) = listed {
                         on_gap(&suspect.producer.row.id, name, listed.name);
                     }
@@ -167,67 +168,14 @@ impl GapScan {
         }
         next
     }
-
-    /// Returns the nsqd of a claim. To count each nsqd once, only its first connection that has the topic returns it.
-    fn suspect<'a>(
-        &self,
-        db: &'a RegistrationDb,
-        topic: &'a Topic,
-        number: AttachmentNumber,
-    ) -> Option<Suspect<'a>> {
-        let producer = db
-            .producers
-            .get(&db.attachments.get(&number)?.row.producer)?;
-        if self
-            .filter
-            .producer
-            .as_ref()
-            .is_some_and(|only| *only != producer.row.id)
-        {
-            return None;
-        }
-        let mut suspect = Suspect {
-            producer,
-            claims: Vec::new(),
-            is_starting: true,
-        };
-        for own in producer.attachments.values() {
-            let row = &db.attachments.get(own)?.row;
-            // The claims of an absent attachment may be those of an earlier nsqd at this address.
-            if !row.active || !db.is_present(*own) || !topic.is_claimed_by(*own, None) {
-                continue;
-            }
-            if suspect.claims.is_empty() && *own != number {
-                return None;
-            }
-            suspect.claims.extend(topic.claims.get(own));
-            suspect.is_starting &= self.now.saturating_sub(row.at) < START_PERIOD_MS;
-        }
-        (!suspect.claims.is_empty()).then_some(suspect)
-    }
-}
-
-/// A connected nsqd that may lack a channel, with its claims of the topic.
-struct Suspect<'a> {
-    producer: &'a Producer,
-    claims: Vec<&'a TopicClaim>,
-    is_starting: bool,
-}
-
-impl Suspect<'_> {
-    fn has_claimed(&self, channel: ChannelRef<'_>) -> bool {
-        self.claims
-            .iter()
-            .any(|claim| claim.channels.contains(channel))
-    }
 }
 
 impl Gap {
-    fn add(&mut self, suspect: &Suspect<'_>) {
+    fn add(&mut self, nsqd: &ConnectedNsqd<'_>, now: UnixMillis) {
         self.nsqds += 1;
-        self.starting += usize::from(suspect.is_starting);
+        self.starting += usize::from(now.saturating_sub(nsqd.connected_at) < START_PERIOD_MS);
         if self.examples.len() < MAX_EXAMPLES {
-            self.examples.push(suspect.producer.row.id.clone());
+            self.examples.push(nsqd.producer.row.id.clone());
         }
     }
 }
