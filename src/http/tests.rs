@@ -383,7 +383,7 @@ async fn web_ui_serves_every_file_that_it_references() {
             }
         }
     }
-    assert_eq!(read, 17, "{paths:?}");
+    assert_eq!(read, 18, "{paths:?}");
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-const ASSETS: [Asset; 17] = [
+const ASSETS: [Asset; 18] = [
     ("/ui", HTML, include_str!("../ui/index.html")),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
     ("/ui/icon.svg", SVG, include_str!("../ui/icon.svg")),
@@ -22,6 +22,7 @@ const ASSETS: [Asset; 17] = [
     ("/ui/widgets.js", SCRIPT, include_str!("../ui/widgets.js")),
     ("/ui/cluster.js", SCRIPT, include_str!("../ui/cluster.js")),
     ("/ui/topics.js", SCRIPT, include_str!("../ui/topics.js")),
+    ("/ui/channels.js", SCRIPT, include_str!("../ui/channels.js")),
     ("/ui/nsqds.js", SCRIPT, include_str!("../ui/nsqds.js")),
     ("/ui/events.js", SCRIPT, include_str!("../ui/events.js")),
     ("/ui/idle.js", SCRIPT, include_str!("../ui/idle.js")),

@@ -45,6 +45,11 @@ export function address(producer) {
   return `${producer.broadcast_address}:${producer.tcp_port}`;
 }
 
+/** Converts an address from the server, which puts an IPv6 host into brackets, to the form of `address`. */
+export function withoutBrackets(text) {
+  return text.replace(/^\[(.*)\]:/, "$1:");
+}
+
 /** Compares strings in natural order, so that `nsq2` sorts before `nsq10`. */
 export const compareText = new Intl.Collator("en", { numeric: true }).compare;
 

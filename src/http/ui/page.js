@@ -18,7 +18,10 @@ const MAX_EVENTS = 1000;
 const RECENT_EVENTS = 10;
 
 /** The fields of `state` that belong to a single view, and are cleared on navigation. */
-const VIEW_FIELDS = ["topicName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps", "gaps"];
+const VIEW_FIELDS = [
+  "topicName", "channelName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps", "gaps",
+  "coverage", "coverageError",
+];
 
 const byId = (id) => document.getElementById(id);
 const content = byId("content");
@@ -122,8 +125,19 @@ const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
   state.gaps = json?.gaps ?? state.gaps;
 }, () => parameters);
 
-const pollChannels = (signal) => poll(signal, "names", (json, error) => {
-  state.channelsByTopic = json ? new Map(Object.entries(json.topics)) : state.channelsByTopic;
+/** Turns a response of /coverage into a map from each topic to the list of its channels. */
+function parseCoverage(json) {
+  const toList = (channels) => Object.entries(channels).map(([name, coverage]) => ({ name, ...coverage }));
+  return new Map(Object.entries(json.topics).map(([name, channels]) => [name, toList(channels)]));
+}
+
+const pollCoverage = (signal, parameters) => poll(signal, "coverage", (json, error) => {
+  state.coverage = json ? parseCoverage(json).get(parameters.topic) : state.coverage;
+  state.coverageError = error?.message;
+}, () => parameters);
+
+const pollChannels = (signal) => poll(signal, "coverage", (json, error) => {
+  state.channelsByTopic = json ? parseCoverage(json) : state.channelsByTopic;
   state.channelsError = error?.message;
 }, () => ({}), CHANNELS_POLL_INTERVAL_MS);
 
@@ -168,8 +182,13 @@ const routes = {
     pollPendingNsqds(signal);
     return views.cluster;
   },
-  topics(signal, topicName) {
+  topics(signal, topicName, channelName) {
     pollPins(signal);
+    if (channelName !== undefined) {
+      Object.assign(state, { topicName, channelName });
+      pollCoverage(signal, { topic: topicName, channel: channelName });
+      return views.channel;
+    }
     pollGaps(signal);
     if (topicName === undefined) {
       watchTopicList(signal, (topics) => update({ topics }));
@@ -180,10 +199,12 @@ const routes = {
     }
     state.topicName = topicName;
     const refreshExplanation = pollExplanation(signal, { topic: topicName });
+    const refreshCoverage = pollCoverage(signal, { topic: topicName });
     const refreshEvents = pollRecentEvents(signal, { topic: topicName });
     const onChange = (lookup) => {
       update({ lookup });
       refreshExplanation();
+      refreshCoverage();
       refreshEvents();
     };
     watchTopic(topicName, signal, onChange, (isLive) => update({ isLive }));

@@ -1,10 +1,11 @@
 // The views of all topics, and of one.
 
+import { channelsWithCoverage, channelTable, isIncomplete } from "./channels.js";
 import { isBehind, memberTags } from "./cluster.js";
 import { h } from "./dom.js";
 import { recentEvents } from "./events.js";
 import { address, ago, compareText, count, duration, escapeInvisible, number } from "./format.js";
-import { PAGE_SIZE, table } from "./table.js";
+import { table } from "./table.js";
 import { andMore, banner, breadcrumb, field, gapBanner, gapTag, link, listingTag, loading, MAX_ADDRESS_CHARS_PER_ROW, MAX_CHANNELS_PER_ROW, MAX_NSQDS_PER_ROW, MIN_ROWS_FOR_FILTER, missingBanner, muted, nsqdLink, ofTopic, pendingNsqds, pendingTag, route, tag, topicLink } from "./widgets.js";
 
 let topicCache = {};
@@ -50,15 +51,18 @@ export function topics(state) {
   const isPendingAt = (node, name) => pendingTopics.get(address(node))?.has(name);
   const pendingCount = ({ name, nsqds }) => nsqds.filter((node) => isPendingAt(node, name)).length;
   const channelsOf = (name) => channelsByTopic?.get(name) ?? [];
+  const channelNamesOf = (name) => channelsOf(name).map((channel) => channel.name);
+  const incompleteCount = ({ name }) => channelsOf(name).filter(isIncomplete).length;
   const topicsWithGaps = new Set(gaps.map((gap) => gap.topic));
   const nameAndMatches = ({ name }, query) => {
-    const matches = query ? channelsOf(name).filter((channel) => channel.toLowerCase().includes(query)) : [];
+    const matches = query ? channelNamesOf(name).filter((channel) => channel.toLowerCase().includes(query)) : [];
     const shown = matches.slice(0, MAX_CHANNELS_PER_ROW);
     return [topicLink(name), shown.length > 0 && h("small", { class: "muted" }, shown.join(", "), andMore(matches.length, shown.length))];
   };
   const stateTags = (entry) => [
     entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", "idle"),
     pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
+    incompleteCount(entry) > 0 && [" ", tag("warning", count(incompleteCount(entry), "incomplete channel"))],
     topicsWithGaps.has(entry.name) && [" ", tag("warning", "gap")],
     exemptionTags(exemptionsOf(entry.name)),
   ];
@@ -76,17 +80,18 @@ export function topics(state) {
     h("h1", {}, "Topics"),
     missingBanner(state),
     gapBanner(state),
-    h("div", {}, state.channelsError && muted(`The channels cannot be loaded (${state.channelsError}), so the filter may miss some.`)),
+    h("div", {}, state.channelsError && muted(`The channels cannot be loaded (${state.channelsError}), so the filter and the marks may miss some.`)),
     table(topicsWithNsqds(names, nodes), {
       id: "topics",
       caption: "Topics",
       noun: "topic",
       empty: "No topics are registered.",
       sortBy: "Topic",
-      searchText: ({ name }) => `${name}\n${channelsOf(name).join("\n")}`,
+      searchText: ({ name }) => `${name}\n${channelNamesOf(name).join("\n")}`,
       filterLabel: "Filter topics and channels",
       states: {
         idle: ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
+        "with incomplete channels": (entry) => incompleteCount(entry) > 0,
         "pinned or declared": ({ name }) => exemptionsOf(name).length > 0,
         "with pending nsqds": (entry) => pendingCount(entry) > 0,
         "with tombstones": ({ tombstones }) => tombstones > 0,
@@ -123,15 +128,18 @@ export function topic(state) {
   if (lookup.message) {
     return [heading, banner("neutral", "This topic does not exist. It will appear here as soon as an nsqd registers it."), recentEvents(state)];
   }
+  const channels = channelsWithCoverage(state);
+  const incomplete = channels.filter(isIncomplete).length;
   const hidden = explanation?.producers.filter((producer) => !producer.listed).length;
   return [
     heading,
     h("dl", { class: "stats" },
       field("Listed nsqds", number(lookup.producers.length)),
       field("Hidden nsqds", explanation ? number(hidden) : "…", hidden > 0 && "warning"),
-      field("Channels", number(lookup.channels.length))),
+      field("Channels", number(channels.length)),
+      field("Incomplete channels", state.coverage ? number(incomplete) : "…", incomplete > 0 && "warning")),
     h("h2", {}, "Channels"),
-    channelList(lookup.channels, gaps),
+    channelTable(channels, state),
     h("h2", {}, "nsqds"),
     explanation ? producerTable(state, gaps) : loading("nsqds"),
     h("form", { id: "explain" },
@@ -140,24 +148,6 @@ export function topic(state) {
       h("button", {}, "Explain")),
     recentEvents(state),
   ];
-}
-
-function channelList(channels, gaps) {
-  const lacking = new Map(gaps.map((gap) => [gap.channel, gap.nsqds]));
-  const label = (name) => [name, lacking.has(name) && [" ", tag("warning", `missing on ${count(lacking.get(name), "nsqd")}`)]];
-  if (channels.length > 0 && channels.length <= PAGE_SIZE) {
-    return h("ul", { class: "channels" }, channels.map((name) => h("li", {}, label(name))));
-  }
-  return table(channels, {
-    id: "channels",
-    caption: "Channels",
-    noun: "channel",
-    empty: "This topic has no channels.",
-    sortBy: "Channel",
-    searchText: (name) => name,
-    minItemsForFilter: 1,
-    columns: [{ label: "Channel", cell: label, sortKey: (name) => name }],
-  });
 }
 
 /** Whether the view receives live updates or, if this member has no quorum or is behind, how stale it may be. */

@@ -1,7 +1,7 @@
 // The small parts that several views share.
 
 import { h } from "./dom.js";
-import { count, number } from "./format.js";
+import { count, number, withoutBrackets } from "./format.js";
 
 /** A secondary table gets a filter when it has at least this many rows. */
 export const MIN_ROWS_FOR_FILTER = 10;
@@ -72,8 +72,8 @@ export function missingBanner({ pins = [], topicName }) {
     withCode("If the deletion was intended, remove the name from the file, and apply the file with `--prune`.")));
 }
 
-/** The command that closes a gap. A declared name needs no quotes, but can look like a flag. */
-function gapCommand({ topic: name, channel }) {
+/** The command that creates a channel on the nsqds. A name needs no quotes, but can look like a flag. */
+export function createCommand({ topic: name, channel }) {
   const separator = name.startsWith("-") || channel.startsWith("-") ? "-- " : "";
   return h("code", { class: "command" }, `raftlookupd channel create --on-nsqds ${separator}${name} ${channel}`);
 }
@@ -83,7 +83,7 @@ export function gapBanner({ gaps = [], topicName }) {
   const shown = ofTopic(gaps, topicName);
   const describe = (gap) => h("li", {},
     `channel ${gap.channel} of ${gap.topic} is missing on ${count(gap.nsqds, "nsqd")}: ${gap.examples.join(", ")}`,
-    andMore(gap.nsqds, gap.examples.length), gapCommand(gap));
+    andMore(gap.nsqds, gap.examples.length), createCommand(gap));
   return h("div", {}, shown.length > 0 && banner("warning",
     h("strong", {}, "Declared channels can miss messages. "),
     withCode("Create each with its command. If a gap returns, run `raftlookupd doctor`."),
@@ -93,7 +93,7 @@ export function gapBanner({ gaps = [], topicName }) {
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */
 export function gapTag(gaps, nsqdAddress) {
-  const isThisNsqd = (example) => example.replace(/^\[(.*)\]:/, "$1:") === nsqdAddress;
+  const isThisNsqd = (example) => withoutBrackets(example) === nsqdAddress;
   const own = gaps.filter((gap) => gap.examples.some(isThisNsqd));
   return own.length > 0 && [" ", tag("warning", `lacks ${own.length === 1 ? own[0].channel : count(own.length, "channel")}`)];
 }

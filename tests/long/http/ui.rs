@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use raftlookupd::cli::{CliAction, select_action};
+use serde_json::json;
 
 use crate::support::browser::{Browser, REMOTE_HOST};
 use crate::support::cli::new_token;
@@ -271,9 +272,10 @@ fn the_ui_marks_a_gap_until_it_is_closed() {
     member.post_with_retry("/declare?set=shop&topic=audit&channel=archive");
     let mut lacking = member.register_nsqd("<i>h1", "orders", "shipping");
     let _lacking_another = member.register_nsqd("::2", "audit", "");
-    let _complete = member.register_nsqd("h3", "orders", "-billing");
+    let mut complete = member.register_nsqd("h3", "orders", "-billing");
+    complete.register_with_retry("orders", "shipping");
     // Gives the first word of each marked channel and row.
-    let marked = "[...document.querySelectorAll('.channels li, tbody tr')]\
+    let marked = "[...document.querySelectorAll('tbody tr')]\
                   .filter((line) => line.querySelector('.tag.warning'))\
                   .map((line) => line.innerText.split(/\\s/)[0]).sort().join()";
     for (page, expected) in [
@@ -304,6 +306,84 @@ fn the_ui_marks_a_gap_until_it_is_closed() {
     wait_until("the warning and the marks are gone", || {
         browser.evaluate("document.querySelector('main .warning') === null") == true
     });
+}
+
+/// Waits until the rows of a table have these texts. The text of a warning is followed by `(!)`.
+fn wait_for_rows(browser: &mut Browser, table: &str, columns: usize, expected: &[&str]) {
+    let rows = format!(
+        "[...document.querySelectorAll('[data-table={table}] tbody tr')].map((row) => {{\
+           const copy = row.cloneNode(true);\
+           copy.querySelectorAll('.warning').forEach((tag) => tag.append('(!)'));\
+           const cells = [...copy.cells].slice(0, {columns});\
+           return cells.map((cell) => cell.textContent).filter(Boolean).join(' | ');\
+         }})"
+    );
+    wait_until(&format!("{table} has the rows {expected:?}"), || {
+        browser.evaluate(&rows) == json!(expected)
+    });
+}
+
+#[test]
+fn the_ui_shows_which_channels_get_all_messages() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let member = Member::start_single(&[]);
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
+    member.post_with_retry("/channel/create?topic=orders&channel=shipping");
+    member.post_with_retry("/channel/pin?topic=orders&channel=shipping");
+    member.post_with_retry("/declare?set=shop&topic=unused&channel=archive");
+    // More nsqds lack a channel than the ten that /gaps names.
+    let mut hosts = Vec::from_iter((1..=11).map(|number| format!("h{number}")));
+    hosts.splice(0..0, ["::2".into(), "<i>h".into()]);
+    let register = |host: &String| member.register_nsqd(host, "orders", "billing");
+    let mut lacking = Vec::from_iter(hosts.iter().map(register));
+    let mut first = member.register_nsqd("first", "orders", "billing");
+    first.register_with_retry("orders", "fraud");
+    first.register_with_retry("orders", "tail#ephemeral");
+    first.register_with_retry("mails", "tail#ephemeral");
+    lacking[0].register_with_retry("mails", "");
+
+    browser.open(&ui_url(&member, "#/topics"));
+    let topics = [
+        "mails | in use",
+        "orders | in use 2 incomplete channels(!) channel pinned declared",
+        "unused | idle declared",
+    ];
+    wait_for_rows(&mut browser, "topics", 2, &topics);
+    browser.evaluate(
+        "const state = document.querySelector('[name=state]'); state.value = 'with incomplete channels'; \
+         state.dispatchEvent(new Event('input', { bubbles: true }))",
+    );
+    wait_for_rows(&mut browser, "topics", 1, &["orders"]);
+
+    browser.evaluate("location.hash = '#/topics/unused'");
+    let unused = ["archive | no connected nsqds | declared by shop"];
+    wait_for_rows(&mut browser, "channels", 4, &unused);
+    browser.evaluate("location.hash = '#/topics/orders'");
+    let channels = [
+        "shipping | on 0 of 14 nsqds(!) gets no messages(!) | not declared | 14 nsqds",
+        "fraud | on 1 of 14 nsqds(!) | not declared | 13 nsqds",
+        "billing | on 14 of 14 nsqds | declared by shop",
+        "tail#ephemeral | on 1 of 14 nsqds | not declared | 13 nsqds",
+    ];
+    wait_for_rows(&mut browser, "channels", 4, &channels);
+    browser.wait_for_texts(&["Incomplete channels\n2"]);
+
+    browser.evaluate("document.querySelector('a[href$=\"/fraud\"]').click()");
+    let addresses = Vec::from_iter(hosts.iter().map(|host| format!("{host}:4150")));
+    let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
+    wait_for_rows(&mut browser, "missing", 1, &addresses);
+    browser.wait_for_texts(&["raftlookupd channel create --on-nsqds orders fraud"]);
+
+    // A new claim does not change the lookup, so the topic's page has to notice it by itself.
+    browser.evaluate("location.hash = '#/topics/orders'");
+    wait_for_rows(&mut browser, "channels", 4, &channels);
+    for nsqd in &mut lacking {
+        nsqd.register_with_retry("orders", "fraud");
+    }
+    browser.wait_for_texts(&["Incomplete channels\n1"]);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 
 #[test]
