@@ -25,11 +25,11 @@ export function idle(state) {
   const reason = (pin) => [exemption(pin), isMissing(pin) && [" ", tag("warning", "missing")]];
   const retention = idleNames.retention_ms === null
     ? "They are kept indefinitely."
-    : `They are removed after ${duration(idleNames.retention_ms)}, unless they are pinned or declared.`;
+    : `They are removed after ${duration(idleNames.retention_ms)}.`;
   return [
     heading,
     missingBanner(state),
-    muted(`Topics and channels are idle when no nsqd has registered them, and appear here within a minute. ${retention}`),
+    muted("Topics and channels become idle within a minute if no nsqd has them, unless they are pinned or declared. ", retention),
     table(idleNames.idle, {
       ...common,
       id: "idle",

@@ -121,6 +121,10 @@ const pollPins = (signal) => poll(signal, "pinned", (json) => {
   state.pins = json?.pinned ?? state.pins;
 });
 
+const pollIdleNames = (signal) => poll(signal, "idle", (json) => {
+  state.idleNames = json ?? state.idleNames;
+});
+
 const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
   state.gaps = json?.gaps ?? state.gaps;
 }, () => parameters);
@@ -195,6 +199,7 @@ const routes = {
       pollNodes(signal);
       pollPendingNsqds(signal);
       pollChannels(signal);
+      pollIdleNames(signal);
       return views.topics;
     }
     state.topicName = topicName;
@@ -224,9 +229,7 @@ const routes = {
   },
   idle(signal) {
     pollPins(signal);
-    poll(signal, "idle", (json) => {
-      state.idleNames = json ?? state.idleNames;
-    });
+    pollIdleNames(signal);
     return views.idle;
   },
   events(signal) {

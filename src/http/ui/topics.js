@@ -42,7 +42,7 @@ const exemptionTags = (reasons) => reasons.map((reason) => [" ", tag("neutral", 
 
 /** All topics, with their nsqds. */
 export function topics(state) {
-  const { topics: names, nodes, channelsByTopic, gaps = [] } = state;
+  const { topics: names, nodes, channelsByTopic, idleNames, gaps = [] } = state;
   if (!names) {
     return [h("h1", {}, "Topics"), loading("topics")];
   }
@@ -54,13 +54,16 @@ export function topics(state) {
   const channelNamesOf = (name) => channelsOf(name).map((channel) => channel.name);
   const incompleteCount = ({ name }) => channelsOf(name).filter(isIncomplete).length;
   const topicsWithGaps = new Set(gaps.map((gap) => gap.topic));
+  // Only the member decides what is idle, so that this view agrees with the view of the idle names.
+  const idleTopics = new Set(idleNames?.idle.filter(({ channel }) => channel === null).map((entry) => entry.topic));
+  const isIdle = ({ name }) => idleTopics.has(name);
   const nameAndMatches = ({ name }, query) => {
     const matches = query ? channelNamesOf(name).filter((channel) => channel.toLowerCase().includes(query)) : [];
     const shown = matches.slice(0, MAX_CHANNELS_PER_ROW);
     return [topicLink(name), shown.length > 0 && h("small", { class: "muted" }, shown.join(", "), andMore(matches.length, shown.length))];
   };
   const stateTags = (entry) => [
-    entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", "idle"),
+    entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", isIdle(entry) ? "idle" : "no nsqds"),
     pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
     incompleteCount(entry) > 0 && [" ", tag("warning", count(incompleteCount(entry), "incomplete channel"))],
     topicsWithGaps.has(entry.name) && [" ", tag("warning", "gap")],
@@ -90,7 +93,8 @@ export function topics(state) {
       searchText: ({ name }) => `${name}\n${channelNamesOf(name).join("\n")}`,
       filterLabel: "Filter topics and channels",
       states: {
-        idle: ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
+        idle: isIdle,
+        "without nsqds": ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
         "with incomplete channels": (entry) => incompleteCount(entry) > 0,
         "pinned or declared": ({ name }) => exemptionsOf(name).length > 0,
         "with pending nsqds": (entry) => pendingCount(entry) > 0,

@@ -152,7 +152,7 @@ fn the_ui_shows_who_changed_what() {
     );
     browser.wait_for_texts(&["No event matches."]);
     browser.evaluate("location.hash = '#/topics'");
-    browser.wait_for_texts(&["idle pinned", "idle declared"]);
+    browser.wait_for_texts(&["no nsqds pinned", "no nsqds declared"]);
     browser.evaluate("location.hash = '#/idle'");
     browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
@@ -348,7 +348,7 @@ fn the_ui_shows_which_channels_get_all_messages() {
     let topics = [
         "mails | in use",
         "orders | in use 2 incomplete channels(!) channel pinned declared",
-        "unused | idle declared",
+        "unused | no nsqds declared",
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
     browser.evaluate(
@@ -383,6 +383,36 @@ fn the_ui_shows_which_channels_get_all_messages() {
         nsqd.register_with_retry("orders", "fraud");
     }
     browser.wait_for_texts(&["Incomplete channels\n1"]);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
+}
+
+#[test]
+fn idle_means_the_same_in_all_views() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    // The leader looks for idle names ten times in each retention period.
+    let member = Member::start_single(&["--registration-retention=60s"]);
+    member.wait_for_history();
+    member.post_ok("/declare?set=shop&topic=audit");
+    member.post_ok("/channel/create?topic=orders&channel=billing");
+    let _nsqd = member.register_nsqd("h1", "orders", "shipping");
+    member.post_ok("/topic/create?topic=reports");
+
+    browser.open(&ui_url(&member, "#/topics"));
+    let topics = [
+        "audit | no nsqds declared",
+        "orders | in use 1 incomplete channel(!)",
+        "reports | idle",
+    ];
+    wait_for_rows(&mut browser, "topics", 2, &topics);
+    browser.evaluate("location.hash = '#/idle'");
+    wait_for_rows(
+        &mut browser,
+        "idle",
+        2,
+        &["orders | billing", "reports | –"],
+    );
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 
