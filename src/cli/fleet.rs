@@ -102,15 +102,8 @@ impl<'a> Fleet<'a> {
     }
 
     /// Asks an nsqd for the addresses of its connected publishers.
-    pub(crate) async fn publishers(
-        &self,
-        nsqd: &RegisteredNsqd,
-        topic: Option<&str>,
-    ) -> Result<Vec<String>, NsqdError> {
-        self.connect_if_registered(nsqd)
-            .await?
-            .publishers(topic)
-            .await
+    pub(crate) async fn publishers(&self, nsqd: &RegisteredNsqd) -> Result<Vec<String>, NsqdError> {
+        self.connect_if_registered(nsqd).await?.publishers().await
     }
 
     async fn connect_if_registered(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {

@@ -262,9 +262,10 @@ impl NsqdClient {
         self.fetch_stats(topic, false, max_bytes).await
     }
 
-    /// The addresses of the connected publishers, of any topic. `topic` only makes the response smaller.
-    pub(crate) async fn publishers(&self, topic: Option<&str>) -> Result<Vec<String>, NsqdError> {
-        let target = stats_target(StatsFormat::Json, topic, true);
+    /// The addresses of the connected publishers, of any topic.
+    pub(crate) async fn publishers(&self) -> Result<Vec<String>, NsqdError> {
+        // A topic would make the response smaller, but an nsqd that lacks that topic then lists no publishers.
+        let target = stats_target(StatsFormat::Json, None, true);
         let response = self
             .send(
                 Method::GET,

@@ -42,8 +42,8 @@ With --nsqd, a warning names the publishers that are still connected over TCP.
 
 JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
 channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}]. With --nsqd, also
-publishers (how many are connected) and received (messages since the nsqd started, also those sent over HTTP).
-These two are null without --nsqd, or if the nsqd does not say.
+publishers (how many are connected, for any topic) and received (messages for the shown topics since the nsqd
+started, also those sent over HTTP). These two are null without --nsqd, or if the nsqd does not say.
 Exit status: 0 every nsqd has reported, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
 quorum, so nsqds may be missing, 5 there is no such topic or nsqd.")]
 pub(crate) struct QueuesCommand {
@@ -75,7 +75,7 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     };
     // Before the queues, or a publisher could send its last message and leave between the two questions.
     let publishers = match command.nsqd {
-        Some(_) => Some(find_publishers(&fleet, &nsqds, command.topic.as_deref()).await),
+        Some(_) => Some(find_publishers(&fleet, &nsqds).await),
         None => None,
     };
     let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
@@ -154,11 +154,10 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
 async fn find_publishers(
     fleet: &Fleet<'_>,
     nsqds: &[RegisteredNsqd],
-    topic: Option<&str>,
 ) -> Result<Vec<String>, NsqdError> {
     let mut addresses = Vec::new();
     for nsqd in nsqds {
-        addresses.extend(fleet.publishers(nsqd, topic).await?);
+        addresses.extend(fleet.publishers(nsqd).await?);
     }
     Ok(addresses)
 }

@@ -259,6 +259,23 @@ fn the_queues_of_one_nsqd_come_with_its_publishers_if_it_lists_them() {
 }
 
 #[test]
+fn publishers_are_counted_also_on_an_nsqd_that_lacks_the_topic() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["mails"]);
+    nsqd.intercept(|path, state| {
+        // A real nsqd lists no publishers if it is asked about a topic that it lacks.
+        let stats = if state.query.contains("topic=orders") {
+            json!({"topics": [], "producers": null})
+        } else {
+            json!({"topics": [], "producers": [{"remote_address": "h1:50000"}]})
+        };
+        (path == "/stats").then(|| (200, stats.to_string()))
+    });
+    let command = format!("queues orders --nsqd={} --output=json", nsqd.address);
+    assert_eq!(member.cli(&command).expect_code(0).json()["publishers"], 1);
+}
+
+#[test]
 fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
     let member = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/billing", "orders/old", "mails"]);
