@@ -1,13 +1,15 @@
 //! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
 //! `query` asks the members, and `probe` visits the nsqds. They fill a `survey`, which `findings` (PURE) evaluates.
+//! `summary` (PURE) condenses the findings into a text.
 
 mod findings;
 mod probe;
 mod query;
+mod summary;
 mod survey;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use serde_json::json;
@@ -15,59 +17,66 @@ use serde_json::json;
 use crate::cli::client::ClientArgs;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::fleet::Fleet;
-use crate::cli::fleet::outcome::failure_lines;
+use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::names::parse_topic_or_channel;
-use crate::cli::output::{OutputFormat, pluralize, print_note, print_result};
+use crate::cli::output::{OutputFormat, join_some, pluralize, print_note, print_result};
 use crate::error::CliError;
-use crate::text::escape::escape;
 use findings::{Finding, diagnose, queues, repairs};
 use query::{RESPONSE_TIMEOUT, survey_cluster};
+use summary::{Group, group_by_kind, summarize};
 use survey::{ProbeResult, Survey, SurveyedNsqd};
 
-/// The end of the command's help.
+/// With the closing lines, these two limits fill a screen of 40 lines.
+const MAX_PROBLEM_LINES: usize = 28;
+const MAX_NOTE_LINES: usize = 9;
+
+/// The end of the command's help. The text of the result has the kinds in the same order.
 const HELP: &str = "\
 Examples:
   raftlookupd doctor --endpoints=host1:4161,host2:4161,host3:4161
   raftlookupd doctor orders           check only the nsqds of this topic
 
-Each finding comes with advice, and ends with one of these kinds:
+The text shows each kind of problem once, with a count, a few examples, and the advice for the first example.
+--output=json lists all of them.
+
+These kinds are errors, which the JSON calls findings. The worst come first:
+  member-silent      An endpoint does not respond.
+  cluster            A member reports a problem of its cluster.
+  members-differ     The endpoints belong to different clusters, or their registries differ.
+  channel-gap        An nsqd has a topic, but lacks one of its declared channels.
+  declared-missing   A declared topic or channel was deleted.
+  channels-refused   The members require a token for /channels, which nsqd cannot send.
+  member-address     nsqds may be unable to fetch channels from the address that a member announces.
+  repair-fails       Members cannot reach an nsqd to repair its channels.
+  topic-unlisted     An nsqd has a topic for which the registry does not list it.
+  hidden             An nsqd is no longer listed, because all its members are down.
+  no-member          An nsqd is still listed, but connected to no reachable member.
+  tombstoned         Tombstones hide all nsqds of a topic.
+  no-such-topic      The topic is unknown, or has no nsqd.
   address-unknown    The name that an nsqd announces does not resolve on this machine.
   address-unusable   An nsqd announces a loopback or link-local address, which other machines cannot use.
   unreachable        An nsqd does not accept connections from this machine.
   another-nsqd       Another nsqd responds at the announced address.
-  http-unreachable   An nsqd cannot be identified through its HTTP port.
   one-address        Several nsqds may announce the same address.
-  one-member         An nsqd is connected to only one member, and not through a name that all announce.
-  no-member          An nsqd is still listed, but connected to no reachable member.
-  hidden             An nsqd is no longer listed, because all its members are down.
-  tombstoned         Tombstones hide all nsqds of a topic.
-  no-such-topic      The topic is unknown, or has no nsqd.
-  declared-missing   A declared topic or channel was deleted.
-  channel-gap        An nsqd has a topic, but lacks one of its declared channels.
-  repair-fails       Members cannot reach an nsqd to repair its channels.
-  topic-unlisted     An nsqd has a topic for which the registry does not list it.
-  names-alike        Two names differ only in case.
-  member-silent      An endpoint does not respond.
-  members-unasked    Some members are missing from --endpoints.
-  members-differ     The endpoints belong to different clusters, or their registries differ.
-  lists-differ       The members were started with different values of --initial-cluster.
-  cluster            A member reports a problem of its cluster.
-  member-address     nsqds may be unable to fetch channels from the address that a member announces.
+  http-unreachable   An nsqd cannot be identified through its HTTP port.
   security-differs   A member has other tokens, or lacks an allow-list or TLS. The lists are not compared.
-  channels-refused   The members require a token for /channels, which nsqd cannot send.
+  one-member         An nsqd is connected to only one member, and not through a name that all announce.
+  lists-differ       The members were started with different values of --initial-cluster.
+  names-alike        Two names differ only in case.
+  members-unasked    Some members are missing from --endpoints.
 
 These kinds are warnings:
-  nsqd-unhealthy     An nsqd reports that its last write has failed, for example on a full disk.
-  channel-unlisted   An nsqd has a channel that the registry does not list for it.
   channel-leftover   An undeclared channel gets no messages, because none of its topic's nsqds has it.
-  no-consumer        A channel has messages, but no consumer.
-  no-channel         A topic has messages, but no channel.
+  nsqd-unhealthy     An nsqd reports that its last write has failed, for example on a full disk.
+  repairs-off        A member lacks --repair-channels=on, although others have it.
+  other-lookupd      An nsqd also uses an nsqlookupd, or a member of a separate cluster.
   paused             A topic or channel is paused.
+  no-channel         A topic has messages, but no channel.
+  no-consumer        A channel has messages, but no consumer.
+  channel-unlisted   An nsqd has a channel that the registry does not list for it.
   negative-depth     An nsqd has miscounted the messages of a queue after a crash.
   dead-lookupd       An nsqd still dials a lookupd that is no member, and does not respond or resolve.
   repair-waiting     Topics of an nsqd are not listed yet, because members are creating their channels.
-  repairs-off        A member lacks --repair-channels=on, although others have it.
-  other-lookupd      An nsqd also uses an nsqlookupd, or a member of a separate cluster.
 
 Any client can register any address, so the doctor only connects to an nsqd's TCP port and lookupds, and reads
 from its HTTP port. It sends no token, follows no redirects, reads at most 8 MiB, and skips link-local and
@@ -100,10 +109,15 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     let fleet = Fleet::new(&client, &doctor.nsqd_tls_args)?;
     let topic = doctor.topic.as_deref();
     let mut survey = survey_cluster(&client, &doctor.client_args, topic).await?;
-    let ((), mut on_nsqds) = tokio::join!(
+    let ((), on_nsqds) = tokio::join!(
         probe::probe_all(&fleet, &mut survey.nsqds),
         probe::survey_queues(&fleet, topic)
     );
+    let on_nsqds = on_nsqds.unwrap_or_else(|reason| {
+        let skipped = format!("cannot check the queues of the nsqds: {reason}");
+        survey.skipped_checks.push(skipped);
+        FleetSurvey::default()
+    });
     let mut findings = diagnose(&survey);
     let mut warnings = Vec::new();
     // The address of a machine that is being swapped is dead only for a moment.
@@ -134,20 +148,14 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     for (nsqd, gaps) in on_nsqds.unconfirmed_gaps() {
         findings.extend(queues::check_unconfirmed_gaps(nsqd, gaps));
     }
-    // A failed probe is a finding already.
-    for nsqd in &survey.nsqds {
-        if nsqd
-            .probe
-            .as_ref()
-            .is_some_and(|probe| *probe != ProbeResult::Identified)
-        {
-            on_nsqds.failures.remove(&nsqd.address());
-        }
-    }
-    for line in failure_lines(&on_nsqds.failures) {
-        print_note(&format!("cannot check the queues of {line}"));
-    }
-    report(doctor.client_args.output, &survey, &findings, &warnings)
+    let notes = collect_notes(&survey, on_nsqds.failures, !findings.is_empty());
+    report(
+        doctor.client_args.output,
+        &survey,
+        &findings,
+        &warnings,
+        notes,
+    )
 }
 
 fn report(
@@ -155,69 +163,116 @@ fn report(
     survey: &Survey,
     findings: &[Finding],
     warnings: &[Finding],
+    notes: Vec<Vec<String>>,
 ) -> Result<(), CliError> {
-    let notices: BTreeSet<_> = survey
+    let notices: BTreeSet<String> = survey
         .reports()
-        .flat_map(|report| &report.notices)
+        .flat_map(|report| report.notices.clone())
         .collect();
-    let mut text: String = notices
-        .iter()
-        .map(|notice| format!("warning: {}\n", escape(notice)))
-        .collect();
-    text.extend(
-        warnings
-            .iter()
-            .map(|warning| format!("warning: {}", warning.to_text())),
-    );
     let sentences: Vec<_> = notices
-        .into_iter()
+        .iter()
         .cloned()
         .chain(warnings.iter().map(Finding::to_sentences))
         .collect();
     let checked = describe_checked(survey);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": sentences });
-    text += &if findings.is_empty() && survey.nsqds.is_empty() {
-        format!(
-            "no nsqd is registered: checked {checked}\n  If an nsqd is running, check its --lookupd-tcp-address and --broadcast-address, and its log.\n"
-        )
-    } else if findings.is_empty() {
-        let other = if warnings.is_empty() { "" } else { " else" };
-        format!("nothing{other} is wrong: {checked}\n")
-    } else {
-        findings.iter().map(Finding::to_text).collect()
+
+    // Notices have no kinds, but many certificates must not crowd out a wrong clock.
+    let (certificates, clocks) = notices
+        .into_iter()
+        .partition(|notice| notice.contains("certificate"));
+    let mut groups = group_by_kind("error", findings);
+    groups.extend(group_by_kind("warning", warnings));
+    groups.extend([certificates, clocks].map(|notices| Group::new("warning", notices)));
+    let problems = summarize(&groups, MAX_PROBLEM_LINES);
+    let notes: Vec<_> = match output {
+        OutputFormat::Table => notes,
+        // The JSON has no notes, so each is printed on its own.
+        OutputFormat::Json => notes.into_iter().flatten().map(|note| vec![note]).collect(),
     };
-    print_result(output, &json_result, &text)?;
-    for member in survey
-        .reports()
-        .filter(|member| member.refused_connections > 0)
-    {
-        let connections = pluralize(member.refused_connections as usize, "connection");
-        print_note(&format!(
-            "note: {} has refused {connections} since its start; its log names the clients and the reasons",
-            escape(&member.name)
-        ));
-    }
-    if let Some(note) = repairs::note(survey) {
-        print_note(&note);
+    let groups = notes.into_iter().map(|notes| Group::new("note", notes));
+    let notes = summarize(&Vec::from_iter(groups), MAX_NOTE_LINES);
+
+    let mut lines = problems.lines;
+    if !problems.is_complete || !notes.is_complete {
+        lines.push(
+            "These are examples. To see everything, run the command again with --output=json."
+                .into(),
+        );
     }
     if findings.is_empty() {
-        for note in tombstone_notes(survey) {
-            print_note(&escape(&note));
-        }
-        let unused = survey.unused_members().join(" or ");
-        if !unused.is_empty() {
-            print_note(&format!(
-                "note: no nsqd is connected to {unused}; to use every member, run raftlookupd nsqds update"
-            ));
-        }
+        lines.push(describe_success(survey, !warnings.is_empty()));
+    }
+    print_result(output, &json_result, &(lines.join("\n") + "\n"))?;
+    for line in notes.lines {
+        print_note(&line);
+    }
+    if findings.is_empty() {
         return Ok(());
     }
-    print_note(&format!("checked {checked}"));
-    let count = match findings.len() {
-        1 => "one finding".into(),
-        count => format!("{count} findings"),
-    };
-    Err(CliError::other(count))
+    // A count would mislead, because one fault can cause findings of several kinds.
+    Err(CliError::other(format!(
+        "checked {checked}, and found errors"
+    )))
+}
+
+fn describe_success(survey: &Survey, has_warnings: bool) -> String {
+    let checked = describe_checked(survey);
+    if survey.nsqds.is_empty() {
+        return format!(
+            "no nsqd is registered: checked {checked}\n  If an nsqd is running, check its --lookupd-tcp-address and --broadcast-address, and its log."
+        );
+    }
+    let other = if has_warnings { " else" } else { "" };
+    format!("nothing{other} is wrong: {checked}")
+}
+
+/// Returns the remarks for standard error, with one list for each kind. `failures` has the nsqds that have not reported
+/// their queues, each with the reason.
+fn collect_notes(
+    survey: &Survey,
+    mut failures: BTreeMap<String, String>,
+    has_findings: bool,
+) -> Vec<Vec<String>> {
+    // A failed probe is a finding already.
+    for nsqd in &survey.nsqds {
+        if nsqd
+            .probe
+            .as_ref()
+            .is_some_and(|probe| *probe != ProbeResult::Identified)
+        {
+            failures.remove(&nsqd.address());
+        }
+    }
+    let failures = failures
+        .iter()
+        .map(|(nsqd, reason)| format!("cannot check the queues of {nsqd}: {reason}"));
+    let refusals = survey
+        .reports()
+        .filter(|member| member.refused_connections > 0)
+        .map(|member| {
+            format!(
+                "{} has refused {} since its start; its log names the clients and the reasons",
+                member.name,
+                pluralize(member.refused_connections as usize, "connection")
+            )
+        });
+    let mut notes = vec![
+        survey.skipped_checks.clone(),
+        failures.collect(),
+        refusals.collect(),
+        Vec::from_iter(repairs::note(survey)),
+    ];
+    if !has_findings {
+        notes.push(tombstone_notes(survey));
+        let unused = survey.unused_members().join(" or ");
+        if !unused.is_empty() {
+            notes.push(vec![format!(
+                "no nsqd is connected to {unused}; to use every member, run raftlookupd nsqds update"
+            )]);
+        }
+    }
+    notes
 }
 
 /// Names the nsqds that a tombstone hides. That is how a topic is drained, so it is not a finding while the topic has
@@ -226,13 +281,11 @@ fn tombstone_notes(survey: &Survey) -> Vec<String> {
     let note = |nsqd: &SurveyedNsqd| {
         let tombstones = nsqd.tombstones.iter();
         let hidden = tombstones.filter(|(topic, is_hidden)| **is_hidden && survey.covers(topic));
-        let topics = hidden
-            .map(|(topic, _)| topic.as_str())
-            .collect::<Vec<_>>()
-            .join(", ");
+        let topics: Vec<_> = hidden.map(|(topic, _)| topic).collect();
+        let topics = join_some(&topics, topics.len());
         let address = nsqd.address();
         (!topics.is_empty())
-            .then(|| format!("note: a tombstone hides {address} from new consumers of {topics}"))
+            .then(|| format!("a tombstone hides {address} from new consumers of {topics}"))
     };
     survey.nsqds.iter().filter_map(note).collect()
 }
@@ -267,7 +320,7 @@ mod tests {
 
     #[test]
     fn an_nsqd_that_is_hidden_for_a_checked_topic_is_noted() {
-        let note = ["note: a tombstone hides h1:4150 from new consumers of orders"];
+        let note = ["a tombstone hides h1:4150 from new consumers of orders"];
         assert_eq!(tombstone_notes(&survey(None)), note);
         assert_eq!(tombstone_notes(&survey(Some("orders"))), note);
         assert_eq!(tombstone_notes(&survey(Some("mails"))), [""; 0]);

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
+use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
@@ -152,4 +153,33 @@ fn a_cluster_that_refuses_its_only_nsqd_gets_no_all_clear() {
     let output = member.cli("doctor").expect_code(0);
     assert!(output.stdout.starts_with("no nsqd is registered"));
     assert_contains(&output.stderr, "has refused 1 connection ");
+}
+
+#[test]
+fn the_text_is_a_summary_that_begins_with_the_worst_and_the_json_is_complete() {
+    let member = Member::start_single(&[]);
+    let names = Vec::from_iter((0..50).map(|number| format!("t{number}/work")));
+    let nsqd = ImitatedNsqd::start(&member, &Vec::from_iter(names.iter().map(String::as_str)));
+    for number in 0..50 {
+        nsqd.state().channel(&format!("t{number}"), "work").depth = number + 1;
+    }
+    let failing = [(); 6].map(|()| ImitatedNsqd::start(&member, &["mails/send"]));
+    for nsqd in &failing {
+        nsqd.intercept(|path, _| (path == "/stats").then(|| (500, String::new())));
+    }
+    let ports = [member.http_port, free_port()];
+
+    let output = run_cli(&ports, &["doctor"]).expect_code(1);
+    let silent = format!("error: http://127.0.0.1:{}: ", ports[1]);
+    assert!(output.stdout.starts_with(&silent), "{output:?}");
+    assert_contains(&output.stdout, "warning (50 times): t49/work: ");
+    assert_contains(&output.stdout, "--output=json");
+    assert_eq!(output.stdout.matches("(no-consumer)").count(), 1);
+    assert_contains(&output.stderr, "note (6 times): cannot check the queues of");
+    let lines = output.stdout.lines().count() + output.stderr.lines().count();
+    assert!(lines <= 15, "{output:?}");
+
+    let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
+    assert_eq!(output.json()["warnings"].as_array().unwrap().len(), 50);
+    assert_eq!(output.stderr.matches("cannot check the queues").count(), 6);
 }

@@ -12,16 +12,18 @@ use serde::Serialize;
 
 use super::survey::Survey;
 use crate::cli::output::join_some;
-use crate::text::escape::escape;
 
 /// Something that is wrong, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
-    kind: &'static str,
+    pub(super) kind: &'static str,
     /// The member, nsqd or topic.
     about: String,
     problem: String,
     advice: String,
+    /// Among the findings of one kind, the text shows those with the greatest weight.
+    #[serde(skip)]
+    pub(super) weight: u64,
 }
 
 impl Finding {
@@ -31,22 +33,27 @@ impl Finding {
             about: about.into(),
             problem,
             advice: advice.into(),
+            weight: 0,
         }
+    }
+
+    pub(super) fn with_weight(self, weight: u64) -> Finding {
+        Finding { weight, ..self }
     }
 
     /// Formats a warning for the JSON output, where warnings are strings.
     pub(super) fn to_sentences(&self) -> String {
-        format!(
-            "{}: {}. {} ({})",
-            self.about, self.problem, self.advice, self.kind
-        )
+        format!("{}. {}", self.describe(), self.advise())
     }
 
-    /// Formats the finding as text. It is escaped, because it may quote nsqds and members.
-    pub(super) fn to_text(&self) -> String {
-        let problem = format!("{}: {}", self.about, self.problem);
-        let advice = format!("{} ({})", self.advice, self.kind);
-        format!("{}\n  {}\n", escape(&problem), escape(&advice))
+    /// Says what is wrong. The text may quote nsqds and members, and is not escaped.
+    pub(super) fn describe(&self) -> String {
+        format!("{}: {}", self.about, self.problem)
+    }
+
+    /// Says what to do, and ends with the kind.
+    pub(super) fn advise(&self) -> String {
+        format!("{} ({})", self.advice, self.kind)
     }
 }
 
@@ -82,7 +89,7 @@ mod tests {
             name: name.into(),
             cluster_id: "1f".into(),
             initial_cluster: vec!["a=h1:1".into(), "b=h2:1".into()],
-            member_count: 2,
+            member_names: vec!["a".into(), "b".into()],
             applied_index: 7,
             state_hash: "aa".into(),
             http_address: format!("{name}:4161"),
@@ -112,6 +119,7 @@ mod tests {
             }],
             hidden: BTreeMap::new(),
             pinned: Vec::new(),
+            skipped_checks: Vec::new(),
         }
     }
 
@@ -162,7 +170,7 @@ mod tests {
         let check = |expected: &[&str], change: fn(&mut MemberReport)| {
             assert_finds(expected, |survey| change(report_of(survey, 1)));
         };
-        check(&["members-unasked"], |b| b.member_count = 3);
+        check(&["members-unasked"], |b| b.member_names.push("c".into()));
         check(&["members-differ"], |b| b.cluster_id = "2f".into());
         check(&["members-differ"], |b| b.state_hash = "bb".into());
         check(&[], |b| (b.applied_index, b.state_hash) = (6, "bb".into()));
@@ -188,7 +196,10 @@ mod tests {
         let b = report_of(&mut survey, 1);
         b.tcp_listen_address = Some("127.0.0.1:5160".into());
         b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
-        let text: String = diagnose(&survey).iter().map(Finding::to_text).collect();
+        let text: String = diagnose(&survey)
+            .iter()
+            .map(Finding::to_sentences)
+            .collect();
         assert!(text.contains("until you swap this machine"), "{text}");
         for harmful in ["--broadcast-address", "nsqds update"] {
             assert!(!text.contains(harmful), "{text}");
@@ -319,9 +330,22 @@ mod tests {
     }
 
     #[test]
-    fn untrusted_text_is_escaped() {
-        let finding = Finding::new("cluster", "a\x1b[31m", "b\nc".into(), "d");
-        assert_eq!(finding.to_text(), "a\\u{1b}[31m: b\\nc\n  d (cluster)\n");
+    fn a_silent_endpoint_is_named_after_the_member_that_was_not_reached() {
+        let mut survey = healthy_survey();
+        survey.members[1].report = Err("refused".into());
+        let named = "does not respond (probably the member b): refused";
+        assert_eq!(diagnose(&survey)[0].problem, named);
+        report_of(&mut survey, 0).member_names.push("c".into());
+        assert_eq!(diagnose(&survey)[0].problem, "does not respond: refused");
+    }
+
+    #[test]
+    fn the_problems_of_a_cluster_keep_the_order_of_their_report() {
+        let mut survey = healthy_survey();
+        survey.members.truncate(1);
+        let problems = ["b has not responded", "a has a full disk"];
+        report_of(&mut survey, 0).problems = problems.map(String::from).into();
+        assert_eq!(members::reported_problems(&survey), problems);
     }
 
     #[test]

@@ -9,7 +9,6 @@ use crate::cli::fleet::lookupds::LookupdClassifier;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::fleet::{Fleet, visit_each};
-use crate::cli::output::print_note;
 use crate::http_client::dial::resolve;
 use crate::nsqd::client::{
     NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
@@ -43,21 +42,21 @@ pub(super) async fn probe_all(fleet: &Fleet<'_>, nsqds: &mut [SurveyedNsqd]) {
 
 /// Asks all listed nsqds for their queues, because the registry may not know which of them have the topic. The other
 /// checks are useful without this one.
-pub(super) async fn survey_queues(fleet: &Fleet<'_>, topic: Option<&str>) -> FleetSurvey {
+pub(super) async fn survey_queues(
+    fleet: &Fleet<'_>,
+    topic: Option<&str>,
+) -> Result<FleetSurvey, String> {
     let survey = async {
         // A stale registry would lack names that the nsqds have registered.
         fleet.cluster.check_quorum().await?;
         let selection = select(fleet.cluster.all_nsqds().await?, Purpose::Diagnose, &[])?;
         fleet.survey(&selection.to_visit, topic).await
     };
-    let reason: String = match timeout(TOTAL_TIMEOUT, survey).await {
-        Ok(Ok(survey)) => return survey,
+    match timeout(TOTAL_TIMEOUT, survey).await {
         // Further lines repeat the cluster's problems, which are findings.
-        Ok(Err(error)) => error.reason.lines().take(1).collect(),
-        Err(_) => "that takes more than a minute; see raftlookupd queues".into(),
-    };
-    print_note(&format!("cannot check the queues of the nsqds: {reason}"));
-    FleetSurvey::default()
+        Ok(survey) => survey.map_err(|error| error.reason.lines().take(1).collect()),
+        Err(_) => Err("that takes more than a minute; see raftlookupd queues".into()),
+    }
 }
 
 /// Returns `None` unless all members' addresses are known, or a member that is down would pass for a former one.

@@ -5,13 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::survey::{ChannelsError, MemberReport, Survey, SurveyedMember, SurveyedNsqd};
-use crate::api::{ClusterHealth, ListedNsqd, PinnedName, PinnedNames, Producer};
+use crate::api::{ClusterHealth, ListedNsqd, PinnedNames, Producer};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::selection::is_stranded;
-use crate::cli::output::print_note;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
 use crate::net::address::{is_loopback, join_host_port, split_host_port};
@@ -57,17 +56,24 @@ pub(super) async fn survey_cluster(
     };
     let registry = fetch_registry(client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
+    let mut skipped_checks = Vec::new();
     let hidden = fetch_hidden(client, endpoint, topic).await;
     let hidden = hidden.unwrap_or_else(|error| {
-        print_note(&format!(
+        skipped_checks.push(format!(
             "{endpoint}: cannot check for hidden nsqds: {error}"
         ));
         BTreeMap::new()
     });
-    let pinned = fetch_pinned(client, endpoint).await;
+    let pinned = match client.pins_of(endpoint).await {
+        Ok(PinnedNames { pinned }) => pinned,
+        Err(error) => {
+            skipped_checks.push(format!("{endpoint}: cannot check declared names: {error}"));
+            Vec::new()
+        }
+    };
     for (endpoint, member) in responding {
         if let Err(reason) = record_connections(client, endpoint, &member.name, &mut nsqds).await {
-            print_note(&format!(
+            skipped_checks.push(format!(
                 "{endpoint}: cannot check the connections of nsqds: {reason}"
             ));
         }
@@ -79,6 +85,7 @@ pub(super) async fn survey_cluster(
         nsqds,
         hidden,
         pinned,
+        skipped_checks,
     })
 }
 
@@ -112,7 +119,11 @@ async fn fetch_member_report(
         name: status.name.clone(),
         cluster_id: status.cluster_id.clone(),
         initial_cluster: status.initial_cluster.clone(),
-        member_count: status.members.len(),
+        member_names: status
+            .members
+            .iter()
+            .map(|member| member.name.clone())
+            .collect(),
         applied_index: status.applied_index,
         state_hash: status.state_hash.clone(),
         problems: health
@@ -230,17 +241,6 @@ async fn fetch_hidden(
         hidden.retain(|address, _| of_topic.contains(address));
     }
     Ok(hidden)
-}
-
-/// Returns the declared and pinned names. The other checks are useful without them.
-async fn fetch_pinned(client: &ClusterClient, endpoint: &Address) -> Vec<PinnedName> {
-    match client.pins_of(endpoint).await {
-        Ok(PinnedNames { pinned }) => pinned,
-        Err(error) => {
-            print_note(&format!("{endpoint}: cannot check declared names: {error}"));
-            Vec::new()
-        }
-    }
 }
 
 fn producer_key(producer: &Producer) -> (String, u16) {

@@ -19,6 +19,8 @@ pub(super) struct Survey {
     pub(super) hidden: BTreeMap<String, Vec<String>>,
     /// The declared and pinned names.
     pub(super) pinned: Vec<PinnedName>,
+    /// What could not be checked, and why. The other checks are useful without these.
+    pub(super) skipped_checks: Vec<String>,
 }
 
 impl Survey {
@@ -33,8 +35,17 @@ impl Survey {
     }
 
     pub(super) fn member_count(&self) -> usize {
-        let counts = self.reports().map(|report| report.member_count);
+        let counts = self.reports().map(|report| report.member_names.len());
         counts.max().unwrap_or_default()
+    }
+
+    /// The members that have not responded at any endpoint.
+    pub(super) fn unreached_members(&self) -> BTreeSet<&str> {
+        self.reports()
+            .flat_map(|report| &report.member_names)
+            .filter(|name| self.reports().all(|report| report.name != **name))
+            .map(String::as_str)
+            .collect()
     }
 
     /// Returns the address at which a member listens, if the member waits there for the ports of an nsqlookupd: it
@@ -100,7 +111,7 @@ pub(super) struct MemberReport {
     pub(super) name: String,
     pub(super) cluster_id: String,
     pub(super) initial_cluster: Vec<String>,
-    pub(super) member_count: usize,
+    pub(super) member_names: Vec<String>,
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
     pub(super) problems: Vec<String>,

@@ -23,7 +23,7 @@ fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Fin
         Err(reason) => {
             let advice = "Check that the member is running, that the address is correct, and that no firewall \
                           blocks it.";
-            let problem = format!("does not respond: {reason}");
+            let problem = format!("does not respond{}: {reason}", guess_silent_member(survey));
             return add("member-silent", problem, advice);
         }
     };
@@ -61,6 +61,15 @@ fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Fin
         }
         None => {}
     }
+}
+
+/// Names the member behind a silent endpoint, if there are as many of these endpoints as members that were not reached.
+fn guess_silent_member(survey: &Survey) -> String {
+    let unreached = Vec::from_iter(survey.unreached_members());
+    if unreached.len() != survey.members.len() - survey.reports().count() {
+        return String::new();
+    }
+    format!(" (probably the member {})", unreached.join(" or "))
 }
 
 fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
@@ -107,18 +116,21 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
 }
 
 /// Lists each problem that members report once, with the names of these members unless all agree.
+/// Members report a lost quorum and silent members first, and so does the list.
 pub(super) fn reported_problems(survey: &Survey) -> Vec<String> {
     let mut problems = BTreeMap::new();
     for report in survey.reports() {
-        for problem in &report.problems {
+        for (position, problem) in report.problems.iter().enumerate() {
             let entry = problems.entry(words_without_quantities(problem));
-            let (_, sources) = entry.or_insert((problem, BTreeSet::new()));
+            let (_, _, sources) = entry.or_insert((position, problem, BTreeSet::new()));
             sources.insert(&report.name);
         }
     }
+    let mut problems = Vec::from_iter(problems.into_values());
+    problems.sort();
     problems
-        .into_values()
-        .map(|(problem, sources)| {
+        .into_iter()
+        .map(|(_, problem, sources)| {
             if survey
                 .reports()
                 .all(|report| sources.contains(&report.name))

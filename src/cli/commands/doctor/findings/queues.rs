@@ -44,6 +44,7 @@ pub(crate) fn check_queue(
     );
     for (problem, nsqds) in &queue.problems {
         let nsqds = join_some(nsqds, nsqds.len());
+        let weight = weigh(queue, *problem);
         let (list, kind, problem, advice) = match (problem, queue.channel) {
             (QueueProblem::Missing, _) => (
                 &mut *findings,
@@ -96,7 +97,18 @@ pub(crate) fn check_queue(
                 "If that is not intended, unpause it in nsqadmin.".into(),
             ),
         };
-        list.push(Finding::new(kind, &name, problem, &advice));
+        list.push(Finding::new(kind, &name, problem, &advice).with_weight(weight));
+    }
+}
+
+/// Decides which queues the text shows as examples: usually the longest.
+fn weigh(queue: &Queue<'_>, problem: QueueProblem) -> u64 {
+    // The text has the advice for only one pause, and ending that of a topic takes more care.
+    let is_paused_topic = problem == QueueProblem::Paused && queue.channel.is_none();
+    if queue.gets_no_messages || is_paused_topic {
+        u64::MAX
+    } else {
+        queue.messages
     }
 }
 
@@ -231,7 +243,7 @@ mod tests {
                 lookupds,
                 ..SurveyedNsqd::default()
             }]);
-            let text: String = warnings.iter().map(Finding::to_text).collect();
+            let text: String = warnings.iter().map(Finding::to_sentences).collect();
             assert_eq!(
                 text.contains("raftlookupd nsqds update --drop=gone:4160 --yes"),
                 is_reported,

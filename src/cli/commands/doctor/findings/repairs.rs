@@ -143,7 +143,7 @@ pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> 
 pub(crate) fn note(survey: &Survey) -> Option<String> {
     if !has_repairs(survey) {
         return Some(format!(
-            "note: without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
+            "without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
         ));
     }
     let unchecked = survey
@@ -152,7 +152,10 @@ pub(crate) fn note(survey: &Survey) -> Option<String> {
         .map(|repairs| repairs.unchecked_nsqds)
         .max()?;
     (unchecked > 0).then(|| {
-        format!("note: members have not yet tried to reach {}; they do so 30 seconds after an nsqd connects", pluralize(unchecked, "nsqd"))
+        format!(
+            "members have not yet tried to reach {}; they do so 30 seconds after an nsqd connects",
+            pluralize(unchecked, "nsqd")
+        )
     })
 }
 
@@ -203,18 +206,15 @@ mod tests {
         }
     }
 
-    fn first_lines(findings: &[Finding]) -> Vec<String> {
-        findings
-            .iter()
-            .map(|finding| finding.to_text().lines().take(1).collect())
-            .collect()
+    fn describe(findings: &[Finding]) -> Vec<String> {
+        findings.iter().map(Finding::describe).collect()
     }
 
     #[test]
     fn members_without_repairs_are_named_only_if_others_have_them() {
         let on = || Some(RepairStatus::default());
         let mixed = survey([on(), None, on()]);
-        let warnings = first_lines(&check_settings(&mixed));
+        let warnings = describe(&check_settings(&mixed));
         assert!(
             matches!(&warnings[..], [b] if b.starts_with("b: ")),
             "{warnings:?}"
@@ -272,9 +272,7 @@ mod tests {
     fn a_separate_cluster_is_not_said_to_lack_repairs() {
         let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
         assert_eq!(check_settings(&survey), []);
-        assert!(
-            first_lines(&check_other_lookupds(&survey))[0].starts_with("old:4160: is no member")
-        );
+        assert!(describe(&check_other_lookupds(&survey))[0].starts_with("old:4160: is no member"));
         survey.members[1].report.as_mut().unwrap().cluster_id = "other".into();
         assert_eq!(check_other_lookupds(&survey), []);
     }
@@ -295,7 +293,7 @@ mod tests {
         };
         let survey = survey([failing(1), Some(RepairStatus::default()), failing(4)]);
         assert_eq!(
-            first_lines(&check_unreachable(&survey)),
+            describe(&check_unreachable(&survey)),
             [
                 "c: cannot repair the channels of 3 other nsqds",
                 "h1:4150: its channels cannot be repaired by a, c: refused"
