@@ -56,25 +56,6 @@ pub fn find_member_id(
     }
 }
 
-/// Returns a word that means the same member to every release, also in a request that is repeated after its removal.
-///
-/// # Errors
-/// If the word could mean several members.
-pub fn portable_member_word(
-    members: &[(MemberId, &str)],
-    word: &str,
-) -> Result<String, AmbiguousMember> {
-    let Some(id) = find_member_id(members, word)?.filter(|_| parse_id(word).is_some()) else {
-        return Ok(word.into());
-    };
-    // 0.9.0 does not know the prefix, and takes a number for an id only if no member has that name.
-    let mut number = id.to_string();
-    while members.iter().any(|(_, name)| *name == number) {
-        number.insert(0, '0');
-    }
-    Ok(number)
-}
-
 /// The word that means only the member with this id.
 pub fn member_id_word(id: MemberId) -> String {
     format!("{ID_PREFIX}{id}")
@@ -130,23 +111,17 @@ mod tests {
     }
 
     #[test]
-    fn a_portable_word_means_the_same_member_to_the_previous_release_and_nobody_after_its_removal()
-    {
+    fn a_word_that_is_repeated_after_its_members_removal_means_nobody() {
         for (id, name) in MEMBERS {
+            let others = Vec::from_iter(MEMBERS.into_iter().filter(|(other, _)| *other != id));
             for word in [member_id_word(id), id.to_string(), name.into()] {
-                let Ok(portable) = portable_member_word(&MEMBERS, &word) else {
-                    assert!(["1", "01", "b"].contains(&&*word), "{word}");
-                    continue;
-                };
-                let by_name = MEMBERS.iter().find(|(_, name)| *name == portable);
-                assert_eq!(
-                    by_name.map(|(id, _)| *id).or(portable.parse().ok()),
-                    Some(id),
-                    "{word}"
-                );
-                assert_eq!(find_member_id(&MEMBERS, &portable), Ok(Some(id)), "{word}");
-                let others = Vec::from_iter(MEMBERS.into_iter().filter(|(other, _)| *other != id));
-                assert_eq!(find_member_id(&others, &portable), Ok(None), "{word}");
+                match find_member_id(&MEMBERS, &word) {
+                    Ok(found) => {
+                        assert_eq!(found, Some(id), "{word}");
+                        assert_eq!(find_member_id(&others, &word), Ok(None), "{word}");
+                    }
+                    Err(_) => assert!(["1", "01", "b"].contains(&&*word), "{word}"),
+                }
             }
         }
     }

@@ -53,7 +53,7 @@ pub fn serve_members(leader: Option<u64>, members: &[Value]) -> (u16, Receiver<S
         if let Some(change) = request.strip_prefix("POST ") {
             sender.send(change.to_string()).unwrap();
         }
-        match request {
+        match request.trim_end_matches("?consistency=linearizable") {
             "GET /cluster/members" => members.to_string(),
             "GET /cluster/status" => status.to_string(),
             _ => json!({"id": 3, "name": "c", "nsqds": []}).to_string(),

@@ -527,16 +527,10 @@ fn to_rpc_result(written: Result<WriteResult, Elapsed>) -> RpcResult<()> {
 
 pub(super) type Members = BTreeMap<MemberId, PeerNode>;
 
-pub(super) fn ids_and_names(members: &Members) -> Vec<(MemberId, &str)> {
-    members
-        .iter()
-        .map(|(id, node)| (*id, node.name.as_str()))
-        .collect()
-}
-
 /// Finds a member by name or node id.
 pub(super) fn find_member(members: &Members, name_or_id: &str) -> RpcResult<(MemberId, PeerNode)> {
-    let id = find_member_id(&ids_and_names(members), name_or_id)
+    let candidates = Vec::from_iter(members.iter().map(|(id, node)| (*id, node.name.as_str())));
+    let id = find_member_id(&candidates, name_or_id)
         .map_err(|ambiguous| RemoteError::Rejected(ambiguous.to_string()))?;
     let found = id.and_then(|id| Some((id, members.get(&id)?.clone())));
     found.ok_or_else(|| {

@@ -13,8 +13,7 @@ use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::error::{Error, Result};
-use crate::member_choice::portable_member_word;
-use crate::membership::changes::{MembershipCoordinator, ids_and_names};
+use crate::membership::changes::MembershipCoordinator;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{ProgressRequest, RemoteError, RpcResult, TimedChangeRequest};
@@ -45,7 +44,7 @@ impl ChangeForwarder {
     /// halfway.
     pub(crate) async fn forward(
         &self,
-        mut change: MembershipChange,
+        change: MembershipChange,
         timeout: Duration,
     ) -> Result<AffectedMember> {
         let deadline = Instant::now() + timeout;
@@ -55,13 +54,6 @@ impl ChangeForwarder {
         let (index, before) = tokio::time::timeout(quorum_timeout, self.observe_with_leader())
             .await
             .map_err(|_| Error::NoQuorum)?;
-        if let MembershipChange::Remove { member, .. }
-        | MembershipChange::Move { member, .. }
-        | MembershipChange::TransferLeader { to: Some(member) } = &mut change
-        {
-            *member = portable_member_word(&ids_and_names(&self.view.nodes()), member)
-                .map_err(|ambiguous| Error::ChangeRejected(ambiguous.to_string()))?;
-        }
         let is_transfer = matches!(change, MembershipChange::TransferLeader { .. });
         let leader_changes = self.view.leader_changes();
         let (mut leader, mut is_retry) = (before.leader_id(), false);

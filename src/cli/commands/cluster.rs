@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use raftlookupd_raft::health::{PEER_SILENCE_TIMEOUT, Role};
-use raftlookupd_raft::member_choice::{AmbiguousMember, member_id_word, portable_member_word};
+use raftlookupd_raft::member_choice::{AmbiguousMember, member_id_word};
 use serde_json::json;
 
 use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
@@ -23,7 +23,6 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
-use show::ids_and_names;
 use status::{STATUS_HELP, status};
 
 /// Shows the members, their problems, and the size of the registry
@@ -180,12 +179,6 @@ impl From<AmbiguousMember> for CliError {
     }
 }
 
-/// Returns a word that means only this member, also to an endpoint that runs an earlier release.
-async fn resolve_member(client: &ClusterClient, name_or_id: &str) -> Result<String, CliError> {
-    let members = client.members().await?.body.members;
-    Ok(portable_member_word(&ids_and_names(&members), name_or_id)?)
-}
-
 /// Whether the member already had this address.
 fn had_address(before: &[Member], id: u64, address: &str) -> bool {
     before
@@ -200,8 +193,7 @@ async fn move_member(
     address: &str,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let member = resolve_member(client, member).await?;
-    let response = client.move_member(&member, address).await?;
+    let response = client.move_member(member, address).await?;
     let label = member_label(&response.body);
     if had_address(&before, response.body.id, address) {
         print_note(&format!(
@@ -221,11 +213,7 @@ async fn transfer_leader(
     to: Option<&str>,
 ) -> Result<(), CliError> {
     let before = members_before_change(client).await;
-    let to = match to {
-        Some(to) => Some(resolve_member(client, to).await?),
-        None => None,
-    };
-    let response = client.transfer_leader(to.as_deref()).await?;
+    let response = client.transfer_leader(to).await?;
     let id = response.body.id;
     let label = member_label(&response.body);
     if before.iter().any(|member| member.id == id && member.leader) {
@@ -313,7 +301,7 @@ async fn replace(
     });
     if old.name != name
         && let Err(error) = request_removal(client, &member_id_word(old.id), false).await
-        && error.kind != FailureKind::NotFound
+        && (error.kind != FailureKind::NotFound || is_still_listed(client, old.id).await)
     {
         return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
     }
@@ -513,15 +501,18 @@ async fn request_removal(
     member: &str,
     force: bool,
 ) -> Result<WithJson<ChangedMember>, CliError> {
-    let members = client.members().await?.body;
-    let existing = members.find(member)?.cloned();
-    let member = portable_member_word(&ids_and_names(&members.members), member)?;
+    // Only the leader decides which member is meant. The token may not even allow reading the members.
+    let before = client.current_members().await.ok();
+    let existing = before.and_then(|members| members.find(member).ok()?.cloned());
     let nsqds = client.all_nsqds().await;
-    let removed = client.remove_member(&member, force).await;
+    let removed = client.remove_member(member, force).await;
     let response = match (removed, existing) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
-        (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {
+        (Err(error), Some(existing))
+            if error.kind == FailureKind::NotFound
+                && !is_still_listed(client, existing.id).await =>
+        {
             let body = ChangedMember {
                 id: existing.id,
                 name: existing.name,
@@ -535,6 +526,12 @@ async fn request_removal(
     }?;
     report_stranded_nsqds(&nsqds, &response.body.name);
     Ok(response)
+}
+
+/// Whether the cluster is seen to list a member that it has not found. An endpoint with 0.9.0 does not know `id=N`.
+async fn is_still_listed(client: &ClusterClient, id: u64) -> bool {
+    let current = client.current_members().await;
+    current.is_ok_and(|current| current.members.iter().any(|member| member.id == id))
 }
 
 /// Formats a member as `d (id 4)`.

@@ -11,7 +11,7 @@ use crate::support::http;
 use crate::support::mock_cluster::{STATUS, member, serve, serve_members};
 
 const ADD: &str = "/cluster/add?name=c&address=127.0.0.1%3A3";
-const REMOVE: &str = "/cluster/remove?name=2&force=false";
+const REMOVE: &str = "/cluster/remove?name=id%3D2&force=false";
 
 /// Runs a command against the leader `a` and these other members, and asserts that it requests exactly these changes.
 #[track_caller]
@@ -45,27 +45,44 @@ fn a_member_is_not_its_own_replacement() {
 }
 
 #[test]
-fn a_word_that_could_mean_two_members_changes_neither() {
+fn a_member_is_named_to_the_server_as_the_operator_has_written_it() {
     let others = [
         member(2, "0", "voter"),
         member(3, "2", "voter"),
         member(4, "3", "voter"),
     ];
-    for command in [
-        "remove 2",
-        "move 2 127.0.0.1:9",
-        "transfer-leader --to=2",
-        "replace 2 d 127.0.0.1:9",
+    for (command, change) in [
+        ("remove 0", "/cluster/remove?name=0&force=false"),
+        ("move 0 h:9", "/cluster/move?name=0&address=h%3A9"),
+        ("transfer-leader --to=0", "/cluster/transfer-leader?to=0"),
     ] {
-        run(command, &others, &[]).expect_stderr(
-            6,
-            "id=2 for the member named 0, or id=3 for the member named 2",
-        );
+        run(command, &others, &[change]).expect_code(0);
     }
-    // The endpoint may run 0.9.0, which takes a number for a name if it can.
-    let remove = "/cluster/remove?name=02&force=false";
-    for command in ["remove 0", "remove id=2", "replace 0 3 127.0.0.1:4"] {
-        run(command, &others, &[remove]).expect_code(0);
+    // A replacement takes several requests, which must all mean the same member.
+    run("replace 0 3 127.0.0.1:4", &others, &[REMOVE]).expect_code(0);
+    run("replace 2 d 127.0.0.1:9", &others, &[]).expect_stderr(
+        6,
+        "id=2 for the member named 0, or id=3 for the member named 2",
+    );
+}
+
+#[test]
+fn a_member_that_is_not_found_but_still_listed_was_not_removed() {
+    let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| member(id, name, "voter"));
+    let members = json!({"leader": 1, "feature_level": 3, "members": members, "nsqds": []});
+    let port = serve(move |request, _| {
+        if request.starts_with("POST") {
+            let error = json!({"message": "MEMBER_NOT_FOUND"});
+            (StatusCode::NOT_FOUND, error.to_string())
+        } else {
+            (StatusCode::OK, members.to_string())
+        }
+    });
+    for args in [
+        &["remove", "id=2"][..],
+        &["replace", "b", "c", "127.0.0.1:3"],
+    ] {
+        assert_eq!(run_cluster_command(&[port], args).expect_code(5).stdout, "");
     }
 }
 
@@ -88,6 +105,9 @@ fn members_refuse_a_word_that_could_mean_two_of_them() {
             response.body
         );
     }
+    member
+        .cli("cluster remove 1")
+        .expect_stderr(6, "id=4 for the member named 1");
     member.post_ok("/cluster/transfer-leader?to=id%3D1");
     assert_eq!(cluster.leader(), 0);
     cluster.members[1].post_ok("/cluster/remove?name=id%3D4");
@@ -96,7 +116,7 @@ fn members_refuse_a_word_that_could_mean_two_of_them() {
 
 #[test]
 fn a_removal_is_forced_only_on_request() {
-    run("remove 2", &[], &[REMOVE]).expect_code(0);
+    run("remove id=2", &[], &[REMOVE]).expect_code(0);
     run(
         "remove 2 --force",
         &[],

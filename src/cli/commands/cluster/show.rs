@@ -81,7 +81,7 @@ impl Member {
     }
 }
 
-pub(super) fn ids_and_names(members: &[Member]) -> Vec<(u64, &str)> {
+fn ids_and_names(members: &[Member]) -> Vec<(u64, &str)> {
     members
         .iter()
         .map(|member| (member.id, member.name.as_str()))
