@@ -23,6 +23,7 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
+use show::START_ADVICE;
 use status::{STATUS_HELP, status};
 
 /// Shows the members, their problems, and the size of the registry
@@ -252,6 +253,10 @@ async fn announce(
     }
     match start_instructions(client, name, address).await {
         Ok(instructions) => Ok((response, instructions)),
+        // The announcement needs only the scope `cluster`, but listing the other members needs `read`.
+        Err(error) if error.kind == FailureKind::AccessDenied => {
+            Ok((response, START_ADVICE.into()))
+        }
         Err(error) => {
             Err(error.after_change(format!("{} was announced", member_label(&response.body))))
         }
@@ -418,6 +423,9 @@ async fn wait_for_voter(
                     None if !has_leader => "no member can join until there is a quorum".into(),
                     None => format!("{name} has not joined yet"),
                 }
+            }
+            Err(error) if error.kind == FailureKind::AccessDenied => {
+                return Err(error.after_change(format!("{name} may join")));
             }
             // The endpoint may be restarting.
             Err(error) => error.reason,

@@ -66,6 +66,109 @@ fn tokens_decide_who_may_write() {
 }
 
 #[test]
+fn each_command_works_with_only_the_scopes_that_the_manual_gives_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let file = dir.path().join("auth.toml");
+    fs::write(&file, "anonymous = [\"nsqd\", \"read\"]\n").unwrap();
+    let tokens = ["read", "write", "cluster", "read,write", "read,cluster"]
+        .map(|scopes| (scopes, new_token(&file, &scopes.replace(',', "-"), scopes)));
+    let tokens = std::collections::BTreeMap::from(tokens);
+    let cluster = Cluster::start(3, &[&format!("--auth-file={}", file.display())]);
+    let follower = &cluster.members[(cluster.leader() + 1) % 3];
+    // The harness has waited for the cluster as an anonymous reader.
+    let rules = fs::read_to_string(&file).unwrap();
+    fs::write(&file, rules.replacen(", \"read\"", "", 1)).unwrap();
+    wait_until("reading needs a token", || {
+        follower
+            .get("/topics")
+            .is_some_and(|response| response.status == 401)
+    });
+    fs::write(
+        path("topics.toml"),
+        "set = 'shop'\n[topics]\norders = ['billing']",
+    )
+    .unwrap();
+    let source = Member::start_single(&[]);
+    source.create_topic("imported");
+    let (from, to) = (source.http_port, follower.http_port);
+
+    let run = |scopes: &str, line: &str| {
+        fs::write(path("token"), &tokens[scopes]).unwrap();
+        let mut command = program_command(&Vec::from_iter(line.split(' ')));
+        command.env("RAFTLOOKUPD_ENDPOINTS", format!("127.0.0.1:{to}"));
+        run_command(command.env("RAFTLOOKUPD_TOKEN_FILE", path("token")))
+    };
+    for (scopes, line) in [
+        ("write", "topic create orders"),
+        ("write", "channel create orders audit"),
+        ("write", "topic pin orders"),
+        ("write", "channel pin orders audit"),
+        ("write", "channel unpin orders audit"),
+        ("write", "topic unpin orders"),
+        ("write", "channel delete orders audit"),
+        ("write", "topic delete orders"),
+        ("read,write", &format!("apply {}", path("topics.toml"))),
+        ("read,write", "channel create orders audit --on-nsqds"),
+        ("read,write", "channel delete orders audit --on-nsqds"),
+        (
+            "read,write",
+            &format!("import --from=127.0.0.1:{from} --to=127.0.0.1:{to}"),
+        ),
+        ("read", "topics"),
+        ("read", "channels orders"),
+        ("read", "lookup orders"),
+        ("read", "explain orders"),
+        ("read", "nodes"),
+        ("read", "nsqds"),
+        ("read", "nsqds update"),
+        ("read", "queues"),
+        ("read", "events"),
+        ("read", "idle"),
+        ("read", "cluster members"),
+        ("cluster", &format!("backup {}", path("registry.backup"))),
+        ("cluster", "cluster add d 127.0.0.1:9"),
+        ("cluster", "cluster move d 127.0.0.1:8"),
+        ("cluster", "cluster remove d"),
+        (
+            "cluster",
+            &format!("cluster transfer-leader --to={}", follower.name),
+        ),
+    ] {
+        let output = run(scopes, line);
+        assert_eq!(output.code, Some(0), "{line} with {scopes}: {output:?}");
+    }
+    // These report the health of the cluster, which has just changed its leader.
+    let endpoints = Vec::from_iter(
+        cluster
+            .http_ports()
+            .iter()
+            .map(|port| format!("127.0.0.1:{port}")),
+    );
+    for line in [
+        "status",
+        "health",
+        &format!("doctor --endpoints={}", endpoints.join(",")),
+    ] {
+        wait_until(line, || run("read", line).code == Some(0));
+    }
+    let diff = format!("diff --from=127.0.0.1:{from} --to=127.0.0.1:{to}");
+    assert!(run("read", &diff).stdout.contains("orders"));
+    let _nsqd = follower.register_nsqd("h1", "mails", "");
+    wait_until("the nsqd is hidden", || {
+        run("read,write", "tombstone mails h1:4151").code == Some(0)
+    });
+    let (add, replace) = (
+        "cluster add e 127.0.0.1:7 --wait",
+        "cluster replace e f 127.0.0.1:6",
+    );
+    for line in [add, replace] {
+        run("cluster", line).expect_stderr(1, "does not have the scope read");
+        run("read,cluster", &format!("{line} --timeout=1ns")).expect_stderr(1, "stopped waiting");
+    }
+}
+
+#[test]
 fn a_watch_stream_ends_when_its_token_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("auth.toml");

@@ -13,6 +13,9 @@ use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::split_host_port;
 use crate::text::escape::escape;
 
+/// The operator's next step after announcing a member.
+pub(super) const START_ADVICE: &str = "start the new member with an empty data path, and with the same configuration as the other members";
+
 impl Member {
     /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
     /// would miss a member whose disk is full, because it counts only accepted log entries.
@@ -138,7 +141,7 @@ impl Members {
         let entry = shell_quote(&format!("{name}={host}"));
         let settings = self.own_settings(name, address).join("\n  ");
         let mut text = format!(
-            "start the new member with an empty data path, and with the same configuration as the other members.\n\
+            "{START_ADVICE}.\n\
              If raftlookupd init made the cluster, this writes the member's files, unless you already have them:\n\n  \
              raftlookupd init DIRECTORY {init_flag} {entry}\n\n\
              Otherwise, copy all flags and the configuration file (/etc/raftlookupd.toml for the service) of an\n\
