@@ -113,6 +113,11 @@ pub(crate) fn load_with_warnings(
     if flags.version == Some(true) {
         return Ok(Invocation::Version);
     }
+    warnings.extend(
+        go_args::repeated_list_warnings(&from_flags)
+            .into_iter()
+            .map(Warning::Notice),
+    );
     let variables = environment::read(variables)?;
     warnings.extend(variables.warnings);
     let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
@@ -233,6 +238,39 @@ mod tests {
             mistakes.retain(|warning| matches!(warning, Warning::Mistake(_)));
             assert_eq!(mistakes.len(), count, "{variable}: {mistakes:?}");
         }
+    }
+
+    #[test]
+    fn a_repeated_list_flag_is_accepted_with_a_warning() {
+        let warnings = |args: &[&str]| {
+            let mut warnings = Vec::new();
+            let variables = [("RAFTLOOKUPD_TCP_ALLOW".into(), "::9".into())];
+            load_with_warnings(
+                args.iter().map(OsString::from),
+                variables,
+                "here",
+                &mut warnings,
+            )
+            .unwrap();
+            warnings
+        };
+        for (flag, first, last) in [
+            ("tcp-allow", "::1", "::2"),
+            ("http-allow", "::1", "::2"),
+            ("peer-allow", "::1", "::2"),
+            ("repair-allow", "::1", "::2"),
+            ("announce-allow", "::1=a", "::2=b"),
+            ("initial-cluster", "a=h:1", "here=h:2"),
+        ] {
+            let (dropped, kept) = (format!("--{flag}={first}"), format!("-{flag}={last}"));
+            let expected = format!(
+                "--{flag} is given 2 times, and only the last value is used: to use all, write --{flag}={first},{last}"
+            );
+            assert_eq!(warnings(&[&dropped, &kept]), [Warning::Notice(expected)]);
+            assert_eq!(config(&[&dropped, &kept]), config(&[&kept]));
+            assert_eq!(warnings(&[&kept, &kept]), []);
+        }
+        assert_eq!(warnings(&["--name=a", "--name=b"]), []);
     }
 
     #[test]

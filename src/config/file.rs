@@ -1,15 +1,12 @@
 //! Reads the configuration file: TOML, with the flags' names as keys and underscores for dashes.
 
-use std::any::TypeId;
 use std::path::Path;
 
 use clap::Arg;
-use raftlookupd_raft::Networks;
 use toml::{Table, Value};
 
-use crate::config::flags::{canonical_setting, config_key, declared_flags, type_name};
-use crate::config::initial_cluster::InitialCluster;
-use crate::config::{AnnounceAllowList, SourceSettings, Warning};
+use crate::config::flags::{canonical_setting, config_key, declared_flags, takes_list, type_name};
+use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file::{decode, explain_error};
@@ -80,19 +77,6 @@ fn to_flag_value(flag: &Arg, value: &Value) -> Result<String> {
         value: value.to_string(),
         reason: expected_form.into(),
     })
-}
-
-/// Whether the flag's value is a list separated by commas. In the file it can also be a list or, if its entries have the
-/// form `a=b`, a table.
-fn takes_list(flag: &Arg) -> bool {
-    let lists = [
-        TypeId::of::<Networks>(),
-        TypeId::of::<AnnounceAllowList>(),
-        TypeId::of::<InitialCluster>(),
-    ];
-    lists
-        .iter()
-        .any(|list| flag.get_value_parser().type_id() == *list)
 }
 
 /// The entries of a list or table, separated by commas.

@@ -1,6 +1,7 @@
 //! Declares each setting of a member with its default, and parses settings of every source in one form, `--flag=value`.
 //! The flag, the environment variable, the configuration key and the usage text are derived from the declaration.
 
+use std::any::TypeId;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -275,6 +276,19 @@ pub(super) fn type_name(flag: &Arg) -> &str {
         .map_or("", |name| name.as_str())
 }
 
+/// Whether the flag's value is a list separated by commas. In the file it can also be a list or, if its entries have the
+/// form `a=b`, a table.
+pub(super) fn takes_list(flag: &Arg) -> bool {
+    let lists = [
+        TypeId::of::<Networks>(),
+        TypeId::of::<AnnounceAllowList>(),
+        TypeId::of::<InitialCluster>(),
+    ];
+    lists
+        .iter()
+        .any(|list| flag.get_value_parser().type_id() == *list)
+}
+
 fn parse_on_off(text: &str) -> std::result::Result<bool, &'static str> {
     match text {
         // YAML turns `on` and `off` into `true` and `false`.
@@ -349,6 +363,11 @@ pub(super) enum Source {
 /// `--name=value`, the form in which clap parses settings of every source.
 pub(super) fn canonical_setting(name: &str, value: &str) -> String {
     format!("--{name}={value}")
+}
+
+/// The name and the value of a setting in the canonical form.
+pub(super) fn split_setting(setting: &str) -> Option<(&str, &str)> {
+    setting.strip_prefix("--")?.split_once('=')
 }
 
 /// Returns the environment variable for a flag.

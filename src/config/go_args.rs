@@ -7,7 +7,9 @@ use std::ffi::OsString;
 
 use clap::Arg;
 
-use crate::config::flags::{NSQLOOKUPD_HEADING, canonical_setting, declared_flags, type_name};
+use crate::config::flags::{
+    NSQLOOKUPD_HEADING, canonical_setting, declared_flags, split_setting, takes_list, type_name,
+};
 use crate::error::{Error, Result};
 
 /// What a command line requests.
@@ -76,6 +78,30 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
         ignored,
         is_terminated,
     })
+}
+
+/// Warns of each list flag that is repeated. NSQ's programs add up such flags, but here the last one wins. Adding them
+/// up would widen the allow-lists of existing members.
+pub(super) fn repeated_list_warnings(settings: &[String]) -> Vec<String> {
+    let warning = |name: &str| {
+        let given = settings.iter().filter_map(|setting| split_setting(setting));
+        let values = Vec::from_iter(
+            given
+                .filter(|(flag, _)| *flag == name)
+                .map(|(_, value)| value),
+        );
+        let last = values.last()?;
+        values.iter().any(|value| value != last).then(|| {
+            format!(
+                "--{name} is given {} times, and only the last value is used: to use all, write --{name}={}",
+                values.len(),
+                values.join(",")
+            )
+        })
+    };
+    let flags = declared_flags();
+    let lists = flags.iter().filter(|flag| takes_list(flag));
+    lists.filter_map(|flag| warning(flag.get_long()?)).collect()
 }
 
 /// Parses the value of a boolean flag like Go's `strconv.ParseBool`.
