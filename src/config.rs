@@ -5,6 +5,7 @@
 //!
 //! - `flags` declares and parses the settings; `settings` combines and checks them.
 //! - `go_args` (the command line and its help), `environment` and `file` read the sources.
+//! - `loaded_file` finds the changes of the file that a running member has missed.
 //! - `initial_cluster` and `announce_allow` parse values that contain addresses. PURE.
 //! - `security` compares the security settings of the members. PURE.
 
@@ -14,6 +15,7 @@ mod file;
 mod flags;
 mod go_args;
 mod initial_cluster;
+mod loaded_file;
 mod nsqd_ack;
 pub(crate) mod security;
 mod settings;
@@ -33,6 +35,7 @@ use go_args::CommandLine;
 pub use go_args::usage;
 pub use initial_cluster::InitialCluster;
 pub(crate) use initial_cluster::{parse_initial_cluster, parse_member_name};
+pub(crate) use loaded_file::LoadedFile;
 pub use nsqd_ack::NsqdAck;
 pub use settings::{BackupSchedule, TlsFiles};
 
@@ -128,8 +131,9 @@ pub(crate) fn load_with_warnings(
     warnings.extend(file.warnings);
     Config::parse_canonical(&file.settings, Source::File)?;
 
-    let settings = [file.settings, variables.settings, from_flags].concat();
-    let config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
+    let settings = [&file.settings[..], &variables.settings, &from_flags].concat();
+    let mut config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
+    config.file_settings = file.settings;
     let address_warning =
         crate::net::address::unusable_host_warning("broadcast-address", config.broadcast_address());
     warnings.extend(address_warning.map(Warning::Notice));

@@ -141,7 +141,7 @@ fn restart() -> std::io::Error {
 
 async fn run_member(config: Config, log: Log) -> Result<()> {
     let stop = signals::shutdown_signal(config.stop_on_stdin_eof)?;
-    signals::ignore_hangup()?;
+    signals::handle_hangup(&config)?;
     raftlookupd::server::run(config, log, stop).await
 }
 

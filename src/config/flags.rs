@@ -253,6 +253,9 @@ pub struct Config {
     /// The machine's name, which is not a setting.
     #[arg(skip)]
     pub(crate) hostname: String,
+    /// What the configuration file contained, in the canonical form.
+    #[arg(skip)]
+    pub(super) file_settings: Vec<String>,
 }
 
 /// Whether TLS clients need a certificate. nsqd also has `require`, which accepts any certificate

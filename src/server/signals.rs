@@ -1,10 +1,11 @@
-//! Stops the process on signals.
+//! Handles the signals of the process.
 
 use std::io::Read;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::config::{Config, LoadedFile};
 use crate::error::{Error, Result};
 
 /// The exit code of a Go program after SIGQUIT.
@@ -51,13 +52,28 @@ pub fn shutdown_signal(on_stdin_eof: bool) -> Result<CancellationToken> {
     Ok(token)
 }
 
-/// Ignores SIGHUP from now on. Only for members: `dev` must end with its terminal. Must be called
-/// within a Tokio runtime.
+/// From now on, SIGHUP does not end the process, but warns of changes in the configuration file. Operators send it to
+/// reload, which only certificates, secrets and tokens do. Only for members: `dev` must end with its terminal. Must be
+/// called within a Tokio runtime.
 ///
 /// # Errors
 /// As [`shutdown_signal`].
-pub fn ignore_hangup() -> Result<()> {
-    install_handler(SignalKind::hangup()).map(drop)
+pub fn handle_hangup(config: &Config) -> Result<()> {
+    let mut hangup = install_handler(SignalKind::hangup())?;
+    let Some(file) = LoadedFile::of(config) else {
+        return Ok(());
+    };
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            let file = file.clone();
+            // A network file system may block.
+            let warnings = tokio::task::spawn_blocking(move || file.warnings()).await;
+            for warning in warnings.unwrap_or_default() {
+                tracing::warn!("{warning}");
+            }
+        }
+    });
+    Ok(())
 }
 
 fn install_handler(kind: SignalKind) -> Result<Signal> {

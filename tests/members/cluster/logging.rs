@@ -304,3 +304,13 @@ fn health_checks_log_nothing_and_failed_handshakes_log_little() {
         "{log}"
     );
 }
+
+#[test]
+fn sighup_asks_for_a_restart_after_a_change_of_the_configuration_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let member = Member::start_single(&[&format!("--config={}", file.path().display())]);
+    std::fs::write(&file, "auth_file = 'auth.toml'").unwrap();
+    member.signal("HUP");
+    member.wait_for_log("restart the member to apply auth_file");
+    member.create_topic("orders");
+}
