@@ -33,7 +33,7 @@ use crate::auth::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::text::toml_file::decode;
+use crate::text::toml_file::{decode, explain_first_code_fence};
 use reload::{Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
@@ -66,7 +66,9 @@ impl InterfaceSecurity {
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
             let secret = security.watch(files, metrics, |contents, _| {
-                ClusterSecret::parse(first_file_text(contents)?).map(Loaded::new)
+                let text = first_file_text(contents)?;
+                let secret = ClusterSecret::parse(text).map(Loaded::new);
+                secret.map_err(|reason| explain_first_code_fence(text).unwrap_or(reason))
             })?;
             security.peers.secret = Some(secret);
         }

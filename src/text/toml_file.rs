@@ -30,6 +30,12 @@ pub(crate) fn explain_code_fence(line: &str) -> Option<String> {
     is_fence.then(|| "it is a Markdown code fence, which was copied with the text: remove this line, and the other fence".into())
 }
 
+/// Explains the first code fence in a file that was rejected.
+pub(crate) fn explain_first_code_fence(text: &str) -> Option<String> {
+    let mut lines = text.lines().zip(1..);
+    lines.find_map(|(line, number)| Some(format!("line {number}: {}", explain_code_fence(line)?)))
+}
+
 /// Explains an error of the parser on one line, with the line number and the key.
 pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     let start = error.span().map_or(0, |span| span.start);
@@ -61,7 +67,26 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
     let line = text.get(line_start..)?.lines().next().unwrap_or_default();
     explain_code_fence(line)
         .or_else(|| explain_non_ascii(line))
-        .or_else(|| explain_list_error(text, find_unclosed_list(before)?, line_start, position))
+        .or_else(|| match find_unclosed_list(before) {
+            Some(list_start) => explain_list_error(text, list_start, line_start, position),
+            None => explain_other_format(line),
+        })
+}
+
+/// Explains a line of JSON or YAML, in which other registries take their configuration.
+fn explain_other_format(line: &str) -> Option<String> {
+    let line = line.trim_start();
+    let has_colon = line.split_once(':').is_some_and(|(key, _)| is_key(key));
+    let format = if line.starts_with('{') {
+        "JSON"
+    } else if has_colon || ["---", "- ", "%YAML"].iter().any(|it| line.starts_with(it)) {
+        "YAML"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "it looks like {format}, but TOML is expected: write KEY = VALUE, with = instead of a colon"
+    ))
 }
 
 /// The number of the line that has this byte.
@@ -215,12 +240,8 @@ fn explain_unquoted_value(key: &str, value: &str) -> Option<String> {
 /// Explains a line in the syntax of another file format.
 fn explain_foreign_syntax(line: &str) -> Option<String> {
     let line = line.trim_start();
-    let colon = line.split_once(':');
     if line.starts_with([';', '/']) {
         return Some("a comment begins with #".into());
-    }
-    if let Some((key, _)) = colon.filter(|(key, _)| is_key(key)) {
-        return Some(format!("write = after {key}, not a colon"));
     }
     let is_setting = !line.is_empty() && !line.contains('=') && !line.starts_with('[');
     is_setting.then(|| "a line must have the form KEY = VALUE".into())
@@ -282,7 +303,6 @@ mod tests {
                 "name =",
                 "line 1, name: it has no value: write one after the =, or remove the line",
             ),
-            ("name: a", "line 1: write = after name, not a colon"),
             ("; a comment", "line 1: a comment begins with #"),
             ("name 'a'", "line 1: a line must have the form KEY = VALUE"),
             (
@@ -324,6 +344,30 @@ mod tests {
         ] {
             let error = text.parse::<toml::Table>().unwrap_err();
             assert_eq!(explain_error(text, &error), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn json_and_yaml_are_named_without_quoting_them() {
+        for (text, format) in [
+            ("{\n  \"name\": \"a\"\n}", Some("JSON")),
+            ("# generated\n {\"name\": \"a=b\"}", Some("JSON")),
+            ("---\nname: a", Some("YAML")),
+            ("name: a", Some("YAML")),
+            ("tokens:\n  ci: a", Some("YAML")),
+            ("- a", Some("YAML")),
+            ("a = host:4162", None),
+            ("a = [\n  host:4162,\n]", None),
+            ("a = [\n  {b},\n]", None),
+        ] {
+            let error = text.parse::<toml::Table>().unwrap_err();
+            let hint =
+                explain_without_quoting(text, error.span().unwrap().start).unwrap_or_default();
+            assert_eq!(
+                ["JSON", "YAML"].into_iter().find(|it| hint.contains(it)),
+                format,
+                "{text}"
+            );
         }
     }
 

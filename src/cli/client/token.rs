@@ -17,6 +17,7 @@ use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::http_client::Authorization;
+use crate::text::toml_file::explain_first_code_fence;
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
@@ -104,7 +105,11 @@ fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
             file.display()
         ))
     })?;
-    bearer_header(&String::from_utf8_lossy(&token)).ok_or_else(|| invalid_token(file.display()))
+    let text = String::from_utf8_lossy(&token);
+    bearer_header(&text).ok_or_else(|| match explain_first_code_fence(&text) {
+        Some(reason) => CliError::other(format!("{}, {reason}", file.display())),
+        None => invalid_token(file.display()),
+    })
 }
 
 fn invalid_token(source: impl std::fmt::Display) -> CliError {

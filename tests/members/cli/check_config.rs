@@ -109,6 +109,16 @@ fn every_file_is_read_and_parsed() {
 }
 
 #[test]
+fn a_secret_in_a_code_fence_is_refused_without_quoting_it() {
+    let (files, secret) = (Files::new(), "s3cret".repeat(8));
+    files.write("secret", &format!("```text\n{secret}\n```\n"));
+    let output = files
+        .check("")
+        .expect_stderr(1, "line 1: it is a Markdown code fence");
+    assert!(!output.stderr.contains("s3cret"), "{output:?}");
+}
+
+#[test]
 fn files_that_do_not_belong_together_fail() {
     let files = Files::new();
     CertificateAuthority::new(files.dir.path(), "other").issue("b");
