@@ -13,6 +13,8 @@
 
 use std::sync::Arc;
 
+use raftlookupd_raft::LogRateLimiter;
+
 use crate::config::{AnnounceAllowList, NsqdAck};
 use crate::metrics::Metrics;
 use crate::net::accept::ConnectionLimiter;
@@ -48,6 +50,8 @@ pub(crate) struct TcpState {
     pub(crate) broadcast_check: Arc<BroadcastCheck>,
     /// `None` if repairs are off.
     pub(crate) repair: Option<Arc<ChannelRepair>>,
+    /// Limits the lines about clients of other protocols, which may retry many times a second.
+    pub(crate) log_limiter: LogRateLimiter,
     /// Sent in response to IDENTIFY.
     pub(crate) identify_response: IdentifyResponse,
     /// `None` if TLS is not configured.

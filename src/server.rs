@@ -17,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use raftlookupd_raft::{Networks, NodeHandle, StartupStatus, Tasks, registration_timeout};
+use raftlookupd_raft::{
+    LogRateLimiter, Networks, NodeHandle, StartupStatus, Tasks, registration_timeout,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -236,6 +238,7 @@ impl Member {
             nsqd_ack: config.nsqd_ack,
             repair: self.repair.clone(),
             broadcast_check: self.broadcast_check.clone(),
+            log_limiter: LogRateLimiter::default(),
             identify_response: IdentifyResponse {
                 broadcast_address: config.broadcast_address().into(),
                 hostname: config.hostname.clone(),

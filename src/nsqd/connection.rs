@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use raftlookupd_raft::PEER_MAGIC;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,7 +22,9 @@ use crate::nsqd::TcpState;
 use crate::nsqd::broadcast_check::CreationDetector;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
 use crate::nsqd::owner::{CloseReason, ClosedBy, ListingState, Register, SessionId, Verdict};
-use crate::nsqd::protocol::{Action, Decoder, OK, ProtocolError, RegistrationVerb, write_frame};
+use crate::nsqd::protocol::{
+    Action, Decoder, MAGIC, OK, ProtocolError, RegistrationVerb, write_frame,
+};
 use crate::nsqd::repair::Target;
 use crate::security::socket::{Socket, log_failed_handshake};
 
@@ -75,7 +78,7 @@ async fn serve(
         stream,
         remote,
         permit,
-        has_sent: false,
+        speaks_v1: false,
         is_evicted: false,
         closed_by: ClosedBy::Member,
         decoder: Decoder::new(),
@@ -89,7 +92,7 @@ async fn serve(
     };
     let stopped = connection.run(stop).await;
     if !stopped {
-        if connection.has_sent {
+        if connection.speaks_v1 {
             upstream::exiting(remote);
         }
         connection.responses.clear();
@@ -152,8 +155,8 @@ struct Connection {
     stream: Socket,
     remote: SocketAddr,
     permit: ConnectionPermit,
-    /// Whether the client has sent anything. Health checks do not, and are not logged.
-    has_sent: bool,
+    /// Whether the client has begun with V1's magic. Health checks and other clients are not logged as they come and go.
+    speaks_v1: bool,
     /// Whether the connection ends because another client needs its slot.
     is_evicted: bool,
     /// Who ends the connection. It is this member, until the socket shows that the client has left.
@@ -206,10 +209,11 @@ impl Connection {
                     self.decoder.end_of_input();
                 }
                 Wakeup::Read(Ok(count)) => {
-                    if !std::mem::replace(&mut self.has_sent, true) {
+                    self.decoder.receive(&input[..count]);
+                    if !self.speaks_v1 && self.decoder.first_bytes() == MAGIC {
+                        self.speaks_v1 = true;
                         upstream::new_client(self.remote);
                     }
-                    self.decoder.receive(&input[..count]);
                 }
                 Wakeup::Read(Err(error)) => {
                     tracing::debug!(remote = %self.remote, %error, "connection lost");
@@ -465,20 +469,35 @@ impl Connection {
     }
 
     fn log_protocol_error(&self, error: &ProtocolError) {
-        const HTTP_METHOD_PREFIXES: [&[u8]; 6] =
-            [b"GET ", b"POST", b"HEAD", b"PUT ", b"DELE", b"OPTI"];
-        if *error == ProtocolError::BadMagic
-            && HTTP_METHOD_PREFIXES.contains(&self.decoder.first_bytes())
-        {
-            tracing::warn!(
-                remote = %self.remote,
-                "HTTP request on the TCP port; point the client at the HTTP port"
-            );
-            return;
+        if *error == ProtocolError::BadMagic {
+            let advice = wrong_port_advice(self.decoder.first_bytes());
+            if !self
+                .state
+                .log_limiter
+                .allows(&format!("{} {advice:?}", self.remote.ip()))
+            {
+                return;
+            }
+            if let Some(advice) = advice {
+                return tracing::warn!(remote = %self.remote, "{advice}");
+            }
         }
         let text = error.to_bytes();
         let text = String::from_utf8_lossy(&text[..text.len().min(200)]);
         upstream::protocol_error(self.remote, &text);
+    }
+}
+
+/// What to do about a client that begins with these bytes, if they belong to another port of a member.
+fn wrong_port_advice(first_bytes: &[u8]) -> Option<&'static str> {
+    match first_bytes {
+        b"GET " | b"POST" | b"HEAD" | b"PUT " | b"DELE" | b"OPTI" => {
+            Some("HTTP request on the TCP port; point the client at the HTTP port")
+        }
+        _ if first_bytes == PEER_MAGIC => Some(
+            "a member has connected to the port for nsqds; --initial-cluster must list the port of --peer-address",
+        ),
+        _ => None,
     }
 }
 
@@ -596,6 +615,7 @@ mod tests {
             broadcast_check: Arc::default(),
             owner: OwnerHandle::new(settings, node, metrics.clone()),
             metrics,
+            log_limiter: raftlookupd_raft::LogRateLimiter::default(),
             identify_response: IdentifyResponse {
                 broadcast_address: "here".into(),
                 hostname: "here".into(),

@@ -10,7 +10,7 @@ pub(crate) fn describe_tls_error(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
             "the other end does not use TLS: configure TLS at both ends, or at neither; between members, the \
-             same applies to --cluster-secret-file"
+             same applies to --cluster-secret-file, and the address must have the port of --peer-address"
                 .into()
         }
         Error::NoCertificatesPresented => "the other end has no client certificate".into(),

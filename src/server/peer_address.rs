@@ -23,6 +23,9 @@ pub(super) fn check(config: &Config, listener: SocketAddr) -> impl Future<Output
             "the other members cannot reach this member at {announced:?}, because {defect}"
         );
     }
+    if let Some(warning) = client_port_warning(config, listener.port()) {
+        tracing::warn!("{warning}");
+    }
     let addresses = match &config.initial_cluster {
         Some(members) => members.values().cloned().chain([announced]).collect(),
         None => Vec::new(),
@@ -39,6 +42,29 @@ pub(super) fn check(config: &Config, listener: SocketAddr) -> impl Future<Output
             );
         }
     }
+}
+
+/// Warns of members that are listed with a port on which this member serves nsqds or HTTP. It is no error, because
+/// other machines may use their ports differently.
+fn client_port_warning(config: &Config, peer_port: u16) -> Option<String> {
+    let port_of = |address: &str| split_host_port(address).ok()?.1.parse::<u16>().ok();
+    let listeners = [
+        ("tcp-address", Some(&*config.tcp_address)),
+        ("http-address", config.http_address()),
+        ("https-address", config.https_address()),
+    ];
+    let members = config.initial_cluster.as_ref()?;
+    listeners.into_iter().find_map(|(flag, listener)| {
+        let port = port_of(listener?).filter(|port| *port != peer_port)?;
+        let listed = members.iter().filter(|(_, address)| port_of(address) == Some(port));
+        let names = Vec::from_iter(listed.map(|(name, _)| name.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "--initial-cluster lists {names} with port {port}, which is the port of --{flag} here, so the members \
+                 probably cannot reach each other: list the port of --peer-address, which is {peer_port} here"
+            )
+        })
+    })
 }
 
 /// The first of these `host:port`s that is not on loopback. Waits for names that do not resolve yet.

@@ -132,6 +132,28 @@ fn files_that_do_not_belong_together_fail() {
 }
 
 #[test]
+fn a_port_for_clients_in_the_initial_cluster_causes_a_warning() {
+    let check = |flags: &str| {
+        run_command(&mut Files::new().command(&format!("--name=a --initial-cluster={flags}")))
+            .expect_code(0)
+    };
+    check("a=127.0.0.1:4160,b=127.0.0.2:4160").expect_stderr(
+        0,
+        "lists a, b with port 4160, which is the port of --tcp-address",
+    );
+    check("a=127.0.0.1:4162,b=127.0.0.2:4161").expect_stderr(
+        0,
+        "lists b with port 4161, which is the port of --http-address",
+    );
+    for right in [
+        "a=127.0.0.1:4162,b=127.0.0.2:4162",
+        "a=127.0.0.1:4160 --tcp-address=127.0.0.2:4160 --peer-address=127.0.0.1:4160",
+    ] {
+        assert_eq!(check(right).stderr, "");
+    }
+}
+
+#[test]
 fn no_two_listeners_can_share_a_port() {
     let files = Files::new();
     let flags = ["tcp", "http", "https", "peer"].map(|name| format!("--{name}-address"));

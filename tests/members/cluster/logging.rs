@@ -314,3 +314,36 @@ fn sighup_asks_for_a_restart_after_a_change_of_the_configuration_file() {
     member.wait_for_log("restart the member to apply auth_file");
     member.create_topic("orders");
 }
+
+#[test]
+fn a_port_for_clients_in_the_initial_cluster_is_named_and_does_not_flood_the_log() {
+    let other = Member::start_single(&[]);
+    let mut member = Member::single(&[]);
+    let (own, tcp, http) = (
+        member.initial_cluster_entry(),
+        other.tcp_port,
+        other.http_port,
+    );
+    member.add_flag(&format!("--peer-address={}", member.peer_address()));
+    member.add_flag(&format!(
+        "--initial-cluster={own},x=127.0.0.1:{tcp},y=127.0.0.1:{http}"
+    ));
+    member.start();
+    for clients in ["nsqds", "HTTP"] {
+        member.wait_for_log(&format!("it responds like the port for {clients}"));
+    }
+    for _ in 0..10 {
+        send_invalid_bytes(tcp, b"RLKP");
+        send_invalid_bytes(tcp, b"\x16\x03\x01\x00");
+    }
+    // The log keeps its order, so this line follows all that the attempts have caused.
+    send_invalid_bytes(tcp, b"  V1BOGUS\n");
+    other.wait_for_log("E_INVALID");
+    for line in [
+        "a member has connected to the port for nsqds",
+        "E_BAD_PROTOCOL",
+        "new client",
+    ] {
+        other.expect_log_count(line, 1);
+    }
+}

@@ -20,6 +20,7 @@ use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::message::{ConnectionClass, Release};
 
 pub(crate) use admission::{FenceReason, LocalIdentity, RemoteCaller};
+pub use wire::MAGIC;
 pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip_body};
 
 /// Version of the handshake, the frames and the messages.

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::peer::identity::boot_history::PeerRecord;
 
-/// The first bytes in both directions.
-const MAGIC: [u8; 4] = *b"RLKP";
+/// The first bytes of the peer protocol, in both directions.
+pub const MAGIC: [u8; 4] = *b"RLKP";
 
 /// The version in which release 0.2.0 refuses a member that has no cluster secret. The refusal has no feature level.
 const SECRET_REFUSAL_VERSION: u8 = 5;
@@ -31,6 +31,11 @@ pub(crate) enum HandshakeError {
     /// The other side does not speak this protocol.
     #[error("it does not speak raftlookupd's peer protocol, or only an early version of it")]
     UnknownProtocol,
+    /// The other side has responded as the port for these clients does.
+    #[error(
+        "it responds like the port for {0}: --initial-cluster must list the port of --peer-address, which is 4162 by default"
+    )]
+    ClientPort(&'static str),
     /// The other side speaks TLS.
     #[error(
         "only one of the two members uses TLS: start all members with --peer-tls-cert, or none"
@@ -81,15 +86,14 @@ pub(crate) async fn receive_prelude(
     let mut prelude = [0; PRELUDE_BYTES];
     stream.read_exact(&mut prelude).await?;
     let [m0, m1, m2, m3, version, high, low] = prelude;
-    if [m0, m1, m2, m3] != MAGIC {
-        let is_tls = TLS_RECORD_TYPES.contains(&m0) && m1 == 3;
-        return Err(if is_tls {
-            HandshakeError::TlsOnOneSide
-        } else {
-            HandshakeError::UnknownProtocol
-        });
+    match [m0, m1, m2, m3] {
+        MAGIC => Ok((version, usize::from(u16::from_be_bytes([high, low])))),
+        [record, 3, ..] if TLS_RECORD_TYPES.contains(&record) => Err(HandshakeError::TlsOnOneSide),
+        // A V1 response begins with its length, and then has the error.
+        _ if prelude.ends_with(b"E_B") => Err(HandshakeError::ClientPort("nsqds")),
+        _ if prelude.starts_with(b"HTTP/") => Err(HandshakeError::ClientPort("HTTP")),
+        _ => Err(HandshakeError::UnknownProtocol),
     }
-    Ok((version, usize::from(u16::from_be_bytes([high, low]))))
 }
 
 /// Reads the body of a message that will be refused. Closing a socket with unread bytes could discard the response.
