@@ -29,7 +29,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
 
@@ -190,7 +190,10 @@ fn parse_command(args: Vec<OsString>) -> Result<CliAction> {
             Err(subcommand_error("a subcommand is missing", &args))
         }
         ErrorKind::InvalidSubcommand => Err(subcommand_error(&one_line_message(&error), &args)),
-        _ => Err(Error::Usage(one_line_message(&error))),
+        _ => {
+            let hint = dev_flag_hint(&error, &args).unwrap_or_default();
+            Err(Error::Usage(one_line_message(&error) + &hint))
+        }
     }
 }
 
@@ -199,7 +202,24 @@ fn subcommand_error(problem: &str, args: &[OsString]) -> Error {
     let tree = Command::command();
     let command = args.first().and_then(|name| tree.find_subcommand(name));
     let names: Vec<&str> = command.into_iter().flat_map(subcommand_names).collect();
-    Error::Usage(format!("{problem}; use one of {}", names.join(", ")))
+    let hint = match command.map(clap::Command::get_name) {
+        Some("topic") => "; to list the topics, run raftlookupd topics",
+        Some("channel") => "; to list the channels, run raftlookupd channels TOPIC",
+        _ => "",
+    };
+    Error::Usage(format!("{problem}; use one of {}{hint}", names.join(", ")))
+}
+
+/// Says where a member's flag belongs, if `dev` has rejected one.
+fn dev_flag_hint(error: &clap::Error, args: &[OsString]) -> Option<String> {
+    let rejected = error.get(ContextKind::InvalidArg)?.to_string();
+    let name = rejected.strip_prefix("--")?;
+    let is_member_flag = config::clap_command()
+        .get_arguments()
+        .any(|flag| flag.get_long() == Some(name));
+    (args.first()? == "dev" && error.kind() == ErrorKind::UnknownArgument && is_member_flag).then(
+        || format!("; the flags of members follow --, as in raftlookupd dev -- {rejected}=VALUE"),
+    )
 }
 
 /// Condenses clap's error to one line. Its first line describes the error, and the following lines list missing flags
@@ -449,6 +469,16 @@ mod tests {
         let cases = "\
             $ cluster join
             unrecognized subcommand 'join'; use one of status, members, add, remove, replace, move, transfer-leader
+            $ topic list
+            unrecognized subcommand 'list'; use one of create, delete, pin, unpin; to list the topics, run raftlookupd topics
+            $ channel
+            a subcommand is missing; use one of create, delete, pin, unpin; to list the channels, run raftlookupd channels TOPIC
+            $ dev --repair-channels=on
+            unexpected argument '--repair-channels' found; the flags of members follow --, as in raftlookupd dev -- --repair-channels=VALUE
+            $ dev --bogus
+            unexpected argument '--bogus' found
+            $ status --repair-channels=on
+            unexpected argument '--repair-channels' found
             $ cluster add d
             the following required arguments were not provided: <ADDRESS>
             $ cluster add d host

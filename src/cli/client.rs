@@ -98,6 +98,8 @@ pub(super) struct ClusterClient {
     has_warned_stale: Cell<bool>,
     /// Set once the clusters of the endpoints have been compared. Concurrent changes all wait for that.
     clusters_compared: OnceCell<()>,
+    /// Whether the endpoint is [`LOCAL_ENDPOINT`], which the user may not have chosen.
+    has_default_endpoint: bool,
 }
 
 /// The kind of a request, which determines whether it can be retried after a lost response.
@@ -128,6 +130,7 @@ impl ClusterClient {
             checked_at: RefCell::default(),
             has_warned_stale: Cell::default(),
             clusters_compared: OnceCell::new(),
+            has_default_endpoint: false,
         })
     }
 
@@ -298,9 +301,19 @@ impl ClusterClient {
                     Err(error) => Err(self.add_health_context(endpoint, error).await),
                 }
             }
-            None => Err(combine_failures(&failures)),
+            None => Err(self.add_endpoints_advice(combine_failures(&failures))),
         };
         outcome.map_err(|error| unknown_if_lost(error, &failures))
+    }
+
+    /// Says how to name other members, if the default endpoint is unreachable.
+    pub(super) fn add_endpoints_advice(&self, mut error: CliError) -> CliError {
+        if self.has_default_endpoint && error.kind == FailureKind::Unreachable {
+            error.reason += &format!(
+                "\nto use other members, list their HTTP addresses in --endpoints or {ENDPOINTS_VAR}"
+            );
+        }
+        error
     }
 
     /// Tells the user when responses become stale.
@@ -527,7 +540,10 @@ impl ClientArgs {
     /// Creates a client of these endpoints.
     pub(super) fn client(&self) -> Result<ClusterClient, CliError> {
         let token = Token::load(self.token_file.as_deref())?;
-        ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)
+        Ok(ClusterClient {
+            has_default_endpoint: matches!(&self.endpoints[..], [only] if only.host_port() == LOCAL_ENDPOINT),
+            ..ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)?
+        })
     }
 }
 
@@ -563,5 +579,24 @@ mod tests {
         // The connection is closed by a task of this runtime.
         let joined = tokio::task::spawn_blocking(move || server.join().unwrap());
         assert_eq!(joined.await.unwrap(), "");
+    }
+
+    #[test]
+    fn only_an_unreachable_default_endpoint_gets_the_advice_to_name_others() {
+        use clap::{Args, FromArgMatches};
+        for (endpoints, kind, has_advice) in [
+            (LOCAL_ENDPOINT, FailureKind::Unreachable, true),
+            (LOCAL_ENDPOINT, FailureKind::OutcomeUnknown, false),
+            ("host1:4161", FailureKind::Unreachable, false),
+        ] {
+            let command = ClientArgs::augment_args(clap::Command::new("status"));
+            let matches = command.get_matches_from(["status", "--endpoints", endpoints]);
+            let client = ClientArgs::from_arg_matches(&matches)
+                .unwrap()
+                .client()
+                .unwrap();
+            let error = client.add_endpoints_advice(CliError::new(kind, "failed"));
+            assert_eq!(error.reason.contains("--endpoints"), has_advice, "{error}");
+        }
     }
 }

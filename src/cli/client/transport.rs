@@ -27,7 +27,8 @@ pub(crate) fn member_client(
     }
 }
 
-/// Describes an error before any response. A member closes a connection that it does not allow without a word.
+/// Describes an error before any response. A member closes a connection without a word if it does not allow the
+/// client, or if the port is the one for its peers.
 fn describe_unanswered(error: &(dyn Error + 'static)) -> String {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     let cause = root_cause(error);
@@ -37,8 +38,7 @@ fn describe_unanswered(error: &(dyn Error + 'static)) -> String {
     if matches!(io_kind, Some(BrokenPipe | ConnectionReset | UnexpectedEof))
         || cause.downcast_ref().is_some_and(is_closed)
     {
-        text +=
-            "; if it is a member, it closes connections from addresses outside its --http-allow";
+        text += "; if it is a member, either this is not its HTTP port, or this machine is outside its --http-allow";
     }
     text
 }
@@ -48,7 +48,7 @@ fn describe_error(error: &(dyn Error + 'static)) -> String {
     if let Some(advice) = cause.downcast_ref().and_then(tls_advice) {
         advice.into()
     } else if cause.downcast_ref().is_some_and(hyper::Error::is_parse) {
-        "the response is not HTTP; if the port is for HTTPS, use https://".into()
+        "the response is not HTTP; if it is a member, use its HTTP port, which is 4161 by default, or https:// if the port is for HTTPS".into()
     } else {
         describe_cause(error)
     }

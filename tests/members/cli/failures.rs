@@ -37,6 +37,12 @@ fn start_lossy_proxy(member: u16, changes: &Arc<AtomicUsize>) -> u16 {
 }
 
 #[test]
+fn the_port_for_nsqds_as_an_endpoint_is_explained() {
+    let cluster = Cluster::start(1, &[]);
+    run_cli(&[cluster.members[0].tcp_port], &["status"]).expect_stderr(3, "its HTTP port");
+}
+
+#[test]
 fn a_change_whose_response_is_lost_is_retried_only_if_that_is_safe() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];

@@ -52,7 +52,7 @@ pub(super) async fn survey_cluster(
     // The registry of a member that is cut off is stale.
     responding.sort_by_key(|(_, status)| status.leader.is_none());
     let Some((endpoint, _)) = responding.first() else {
-        return Err(survey_error(&failures));
+        return Err(client.add_endpoints_advice(survey_error(&failures)));
     };
     let registry = fetch_registry(client, endpoint, topic).await;
     let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
