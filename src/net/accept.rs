@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 pub(crate) use crate::net::fair_share::client_key;
-use crate::net::fair_share::{AdmitDecision, ClientUsage, FairShare};
+use crate::net::fair_share::{AdmitDecision, ClientUsage, Eviction, FairShare};
 use parking_lot::Mutex;
 use raftlookupd_raft::{LogRateLimiter, Networks};
 use rustix::io::Errno;
@@ -261,7 +261,7 @@ impl ConnectionLimiter {
 
     /// The current limit, which includes borrowed slots.
     pub(crate) fn limit(&self) -> usize {
-        self.0.fair_share.lock().limit()
+        self.0.limit()
     }
 
     pub(crate) fn open_count(&self) -> usize {
@@ -304,7 +304,6 @@ impl ConnectionLimiter {
                 evicted.clone(),
                 Instant::now(),
             );
-            self.0.signal_eviction(&decision);
             match decision {
                 AdmitDecision::Admitted(connection_id) => break Some(connection_id),
                 AdmitDecision::Refused(_) if yields_left > 0 => {
@@ -329,11 +328,11 @@ impl ConnectionLimiter {
                     self.0.freed.notified().await;
                 }
                 // `Notify` stores a permit, so a slot that was freed in the meantime is not missed.
-                AdmitDecision::Evict(..)
-                | AdmitDecision::CloseIdle(_)
-                | AdmitDecision::WaitForEviction => {
+                AdmitDecision::Evict(eviction) => {
+                    self.0.signal_eviction(eviction);
                     self.0.freed.notified().await;
                 }
+                AdmitDecision::WaitForEviction => self.0.freed.notified().await,
             }
         };
         // HTTP and HTTPS share the slots: the other listener may be waiting for the same eviction.
@@ -356,10 +355,10 @@ impl ConnectionLimiter {
             decision => decision,
         };
         drop(fair_share);
-        self.0.signal_eviction(&decision);
         let connection_id = match decision {
             AdmitDecision::Admitted(connection_id) => connection_id,
-            AdmitDecision::Evict(..) | AdmitDecision::CloseIdle(_) => {
+            AdmitDecision::Evict(eviction) => {
+                self.0.signal_eviction(eviction);
                 self.0.fair_share.lock().add(client, evicted.clone(), now)
             }
             AdmitDecision::Refused(heaviest) => {
@@ -383,6 +382,10 @@ impl ConnectionLimiter {
 }
 
 impl LimiterState {
+    fn limit(&self) -> usize {
+        self.fair_share.lock().limit()
+    }
+
     fn check_allowlist(&self, address: IpAddr) -> bool {
         let allowlist = self.limits.allowlist.as_ref();
         if allowlist.is_none_or(|allowlist| allowlist.contains(address)) {
@@ -398,13 +401,14 @@ impl LimiterState {
     }
 
     /// Tells a connection that it has to make room. Closing an idle connection is routine, and neither counted nor logged.
-    fn signal_eviction(&self, decision: &AdmitDecision<Arc<Notify>>) {
-        if let AdmitDecision::Evict(evicted, _) | AdmitDecision::CloseIdle(evicted) = decision {
-            evicted.notify_one();
-        }
-        if let AdmitDecision::Evict(_, heaviest) = decision {
-            self.evicted.fetch_add(1, Ordering::Relaxed);
-            self.log_heaviest(*heaviest);
+    fn signal_eviction(&self, eviction: Eviction<Arc<Notify>>) {
+        match eviction {
+            Eviction::Idle(evicted) => evicted.notify_one(),
+            Eviction::Displaced(evicted, heaviest) => {
+                evicted.notify_one();
+                self.evicted.fetch_add(1, Ordering::Relaxed);
+                self.log_heaviest(heaviest);
+            }
         }
     }
 
@@ -426,13 +430,13 @@ impl LimiterState {
         // connections still have come out of the reserve, so they must be few.
         let max_ending = MAX_ENDING_CONNECTIONS.min(self.limits.max_connections / 8);
         loop {
-            let (decision, excess) = {
+            let (eviction, excess) = {
                 let mut fair_share = self.fair_share.lock();
                 let excess = fair_share.open_count().saturating_sub(fair_share.limit());
                 (fair_share.evict_excess(Instant::now()), excess)
             };
-            match decision {
-                Some(decision) => self.signal_eviction(&decision),
+            match eviction {
+                Some(eviction) => self.signal_eviction(eviction),
                 None if excess > max_ending => self.returned.notified().await,
                 None => return,
             }
@@ -454,7 +458,7 @@ impl LimiterState {
     fn log_full(&self, consequence: &str) {
         if self.log_limiter.allows("full") {
             tracing::warn!(
-                most = self.fair_share.lock().limit(),
+                most = self.limit(),
                 "{}: connection limit reached, new connections {consequence}; to allow more, raise the limit of open files",
                 self.limits.interface
             );
@@ -488,8 +492,7 @@ impl LimiterState {
     fn log_heaviest(&self, heaviest: ClientUsage) {
         let reason = "connection limit reached, closing unused connections, then connections of the client that has \
                       the most";
-        let limit = self.fair_share.lock().limit();
-        self.log_denied(heaviest, Some(limit), reason);
+        self.log_denied(heaviest, Some(self.limit()), reason);
     }
 }
 

@@ -42,16 +42,23 @@ pub(super) struct FairShare<T> {
 pub(super) enum AdmitDecision<T> {
     /// The connection is admitted with this id.
     Admitted(u64),
-    /// The connection is admitted once the given connection of another client has ended.
-    Evict(T, ClientUsage),
-    /// The connection is admitted once the given idle connection has ended, which harms nobody.
-    CloseIdle(T),
+    /// The connection is admitted once the evicted connection has ended.
+    Evict(Eviction<T>),
     /// The connection has to wait for an evicted connection, which is about to end.
     WaitForEviction,
     /// No connection may be evicted for this one, so it has to wait, or is refused at the HTTP port.
     Full,
     /// The client is at its own limit, or no other client has enough connections to give one up.
     Refused(ClientUsage),
+}
+
+/// A connection that has to end.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Eviction<T> {
+    /// It is between two requests.
+    Idle(T),
+    /// It is unused, or belongs to this client, which has the most connections.
+    Displaced(T, ClientUsage),
 }
 
 /// Returns the key that identifies a client: its IPv4 address, or the /64 prefix of its IPv6 address.
@@ -110,7 +117,7 @@ impl<T> FairShare<T> {
             let longest = self.idle.longest_of(self.used.ids(client));
             return self
                 .close_idle(longest)
-                .unwrap_or(AdmitDecision::Refused(own));
+                .map_or(AdmitDecision::Refused(own), AdmitDecision::Evict);
         }
         if self.open < self.max_connections {
             return AdmitDecision::Admitted(self.add(client, handle, now));
@@ -119,45 +126,43 @@ impl<T> FairShare<T> {
             return AdmitDecision::WaitForEviction;
         }
         self.make_room_without_harm(now)
+            .map_or(AdmitDecision::Full, AdmitDecision::Evict)
     }
 
-    fn make_room_without_harm(&mut self, now: Instant) -> AdmitDecision<T> {
+    fn make_room_without_harm(&mut self, now: Instant) -> Option<Eviction<T>> {
         if let Some(heaviest) = self.unused.heaviest()
             && self.has_overdue_request(heaviest.client, now)
         {
             return self.evict_unused(heaviest);
         }
         self.close_idle(self.idle.longest())
-            .unwrap_or(AdmitDecision::Full)
     }
 
     /// Picks a connection to close while more would stay open than a lowered limit allows.
-    pub(super) fn evict_excess(&mut self, now: Instant) -> Option<AdmitDecision<T>> {
+    pub(super) fn evict_excess(&mut self, now: Instant) -> Option<Eviction<T>> {
         if self.open.saturating_sub(self.evicted) <= self.max_connections {
             return None;
         }
-        Some(match self.make_room_without_harm(now) {
-            // The slot belongs to another interface, which must not wait for a request to end.
-            AdmitDecision::Full => match self.unused.heaviest() {
-                Some(heaviest) => self.evict_unused(heaviest),
-                None => {
-                    // The newest connection has borrowed the slot. An older one may be a watch or a backup.
-                    let heaviest = self.used.heaviest()?;
-                    let newest = self.used.ids(heaviest.client).max()?;
-                    let handle = self.used.remove(heaviest.client, newest);
-                    self.evict(handle, heaviest)
-                }
-            },
-            decision => decision,
-        })
+        if let Some(eviction) = self.make_room_without_harm(now) {
+            return Some(eviction);
+        }
+        // The slot belongs to another interface, which must not wait for a request to end.
+        if let Some(heaviest) = self.unused.heaviest() {
+            return self.evict_unused(heaviest);
+        }
+        // The newest connection has borrowed the slot. An older one may be a watch or a backup.
+        let heaviest = self.used.heaviest()?;
+        let newest = self.used.ids(heaviest.client).max()?;
+        let handle = self.used.remove(heaviest.client, newest)?;
+        Some(self.displace(handle, heaviest))
     }
 
-    fn close_idle(&mut self, idle: Option<(IpAddr, u64)>) -> Option<AdmitDecision<T>> {
+    fn close_idle(&mut self, idle: Option<(IpAddr, u64)>) -> Option<Eviction<T>> {
         let (client, connection_id) = idle?;
         self.idle.remove(connection_id);
         let handle = self.used.remove(client, connection_id)?;
         self.evicted += 1;
-        Some(AdmitDecision::CloseIdle(handle))
+        Some(Eviction::Idle(handle))
     }
 
     /// Picks a connection to evict at the limit, even if an earlier evicted connection has not ended yet.
@@ -167,8 +172,9 @@ impl<T> FairShare<T> {
             .unused
             .heaviest()
             .filter(|heaviest| self.may_evict_unused(heaviest.client, own, now))
+            && let Some(eviction) = self.evict_unused(heaviest)
         {
-            return self.evict_unused(heaviest);
+            return AdmitDecision::Evict(eviction);
         }
         let Some(heaviest) = self.used.heaviest() else {
             return AdmitDecision::Refused(own);
@@ -181,7 +187,9 @@ impl<T> FairShare<T> {
             return AdmitDecision::Refused(own);
         }
         let oldest = self.used.remove_oldest(heaviest.client);
-        self.evict(oldest, heaviest)
+        oldest.map_or(AdmitDecision::Full, |handle| {
+            AdmitDecision::Evict(self.displace(handle, heaviest))
+        })
     }
 
     /// Whether the oldest unused connection of `client` may be evicted for a new connection of `other`.
@@ -196,18 +204,14 @@ impl<T> FairShare<T> {
         oldest.is_some_and(|(since, _)| now.duration_since(*since) >= FIRST_REQUEST_GRACE_PERIOD)
     }
 
-    fn evict_unused(&mut self, heaviest: ClientUsage) -> AdmitDecision<T> {
-        let oldest = self.unused.remove_oldest(heaviest.client);
-        self.evict(oldest.map(|(_, handle)| handle), heaviest)
+    fn evict_unused(&mut self, heaviest: ClientUsage) -> Option<Eviction<T>> {
+        let (_, handle) = self.unused.remove_oldest(heaviest.client)?;
+        Some(self.displace(handle, heaviest))
     }
 
-    fn evict(&mut self, oldest: Option<T>, heaviest: ClientUsage) -> AdmitDecision<T> {
-        let Some(handle) = oldest else {
-            debug_assert!(false, "{heaviest:?} has no connection");
-            return AdmitDecision::Full;
-        };
+    fn displace(&mut self, handle: T, heaviest: ClientUsage) -> Eviction<T> {
         self.evicted += 1;
-        AdmitDecision::Evict(handle, heaviest)
+        Eviction::Displaced(handle, heaviest)
     }
 
     /// Adds a connection without checking the limits, and returns its id.
@@ -426,7 +430,10 @@ mod tests {
 
     /// The eviction of a client's connection at this position, when the client has this many of its kind.
     fn evict(client: u8, position: usize, connections: usize) -> AdmitDecision<(u8, usize)> {
-        AdmitDecision::Evict((client, position), usage_of(client, connections))
+        AdmitDecision::Evict(Eviction::Displaced(
+            (client, position),
+            usage_of(client, connections),
+        ))
     }
 
     fn refuse<T>(client: u8, connections: usize) -> AdmitDecision<T> {
@@ -461,7 +468,10 @@ mod tests {
             fair_share.mark_used(ip(3), 3);
             for (client, position) in [(2, 2), (1, 1)] {
                 let decision = fair_share.admit(ip(newcomer), (newcomer, 99), now);
-                assert_eq!(decision, AdmitDecision::CloseIdle((client, position)));
+                assert_eq!(
+                    decision,
+                    AdmitDecision::Evict(Eviction::Idle((client, position)))
+                );
                 fair_share.remove(ip(client), position as u64);
                 fair_share.add(ip(newcomer), (newcomer, 99), now);
             }
@@ -480,7 +490,10 @@ mod tests {
         fair_share.mark_idle(ip(1), 0);
         assert_eq!(fair_share.admit(ip(2), 9, now), refuse(2, 1));
         fair_share.mark_idle(ip(2), 1);
-        assert_eq!(fair_share.admit(ip(2), 9, now), AdmitDecision::CloseIdle(2));
+        assert_eq!(
+            fair_share.admit(ip(2), 9, now),
+            AdmitDecision::Evict(Eviction::Idle(2))
+        );
     }
 
     #[test]
