@@ -185,7 +185,8 @@ fn encode_connections(
     );
     let mut denied = encoder.counter_family(
         "nsqlookup_connections_denied_total",
-        "Connections that were closed to make room for other clients (displaced), refused at a limit, or not allowed",
+        "Connections that were closed to make room for other clients (idle if between two requests, else displaced), \
+         refused at a limit, or not allowed",
     );
     for (interface, limiter) in limiter() {
         for (reason, count) in limiter.denied_counts() {

@@ -72,8 +72,8 @@ pub(super) async fn serve(
     let metrics = interface.state.metrics.clone();
     let client = ClientSocket::new(&socket, remote, stop.clone());
     let stream = ClientStream::new(socket.clone(), client.stall().clone());
-    let activity = &Activity::new(&permit, client.stall().clone());
     let lengths = RequestLengths::default();
+    let activity = &Activity::new(&permit, client.stall().clone(), lengths.clone());
     let service_lengths = lengths.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let in_progress = activity.begin_request();
@@ -84,7 +84,9 @@ pub(super) async fn serve(
         async move {
             let mut response = response.await;
             // After a body that was not read, the start of the next request is unknown.
-            if has_large_head || !lengths.is_body_read() {
+            let is_out_of_step = !lengths.is_body_read();
+            // Closing the connection later, to make room, could cross the client's next request. Not all clients repeat it.
+            if has_large_head || is_out_of_step || activity.permit.is_near_limit() {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
@@ -166,12 +168,12 @@ where
     let mut connection = pin!(connection);
     let served = poll_fn(|context| {
         let polled = connection.as_mut().poll(context);
-        activity.report_if_idle();
+        activity.report_if_waiting();
         polled
     });
     let grace_period = tokio::select! {
         // First, so that a request that has just arrived is not taken for idleness. One that tokio has not seen yet is lost,
-        // as with any server that closes an idle connection. Clients repeat a GET then.
+        // as with any server that closes an idle connection.
         biased;
         ended = served => return Some(ended),
         () = stop.cancelled() => SHUTDOWN_GRACE_PERIOD,

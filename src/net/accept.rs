@@ -45,14 +45,33 @@ impl ConnectionPermit {
         }
     }
 
-    /// Records that a request has begun. Connections without a request are evicted first.
+    /// Records that only a part of a request's head has arrived.
+    pub(crate) fn mark_incomplete_head(&self) {
+        if let Some(slot) = &self.slot {
+            slot.is_busy.store(false, Ordering::Relaxed);
+            slot.limiter.fair_share.lock().mark_incomplete_head(
+                slot.client,
+                slot.connection_id,
+                Instant::now(),
+            );
+        }
+    }
+
+    /// Whether the connection would soon have to make room if it stayed open.
+    pub(crate) fn is_near_limit(&self) -> bool {
+        self.slot
+            .as_ref()
+            .is_some_and(|slot| slot.limiter.fair_share.lock().is_near_limit(slot.client))
+    }
+
+    /// Records that a request is being served. Connections without a request are evicted first.
     pub(crate) fn mark_used(&self) {
         if let Some(slot) = &self.slot {
             slot.mark_used();
         }
     }
 
-    /// Records that the last response is sent, so that the connection can make room without harm.
+    /// Records that the last response is sent, so that the connection is the first to make room.
     pub(crate) fn mark_idle(&self) {
         if let Some(slot) = &self.slot {
             slot.mark_idle();
@@ -209,6 +228,7 @@ struct LimiterState {
     returned: Notify,
     idle_wait: Mutex<IdleWaitBudget>,
     evicted: AtomicU64,
+    closed_idle: AtomicU64,
     refused: AtomicU64,
     not_allowed: AtomicU64,
     log_limiter: LogRateLimiter,
@@ -251,6 +271,7 @@ impl ConnectionLimiter {
                 spent: Duration::ZERO,
             }),
             evicted: AtomicU64::default(),
+            closed_idle: AtomicU64::default(),
             refused: AtomicU64::default(),
             not_allowed: AtomicU64::default(),
             log_limiter: LogRateLimiter::default(),
@@ -273,12 +294,13 @@ impl ConnectionLimiter {
         self.0.refused.load(Ordering::Relaxed) + self.0.not_allowed.load(Ordering::Relaxed)
     }
 
-    /// The numbers of evicted, refused and disallowed connections, with their metric labels.
-    pub(crate) fn denied_counts(&self) -> [(&'static str, u64); 3] {
+    /// The numbers of displaced, refused, disallowed and closed idle connections, with their metric labels.
+    pub(crate) fn denied_counts(&self) -> [(&'static str, u64); 4] {
         [
             ("displaced", self.0.evicted.load(Ordering::Relaxed)),
             ("refused", self.0.refused.load(Ordering::Relaxed)),
             ("not_allowed", self.0.not_allowed.load(Ordering::Relaxed)),
+            ("idle", self.0.closed_idle.load(Ordering::Relaxed)),
         ]
     }
 
@@ -400,10 +422,14 @@ impl LimiterState {
         false
     }
 
-    /// Tells a connection that it has to make room. Closing an idle connection is routine, and neither counted nor logged.
+    /// Tells a connection that it has to make room.
     fn signal_eviction(&self, eviction: Eviction<Arc<Notify>>) {
         match eviction {
-            Eviction::Idle(evicted) => evicted.notify_one(),
+            // This is counted, because a request may be on its way. It is not logged, because that is rare.
+            Eviction::Idle(evicted) => {
+                evicted.notify_one();
+                self.closed_idle.fetch_add(1, Ordering::Relaxed);
+            }
             Eviction::Displaced(evicted, heaviest) => {
                 evicted.notify_one();
                 self.evicted.fetch_add(1, Ordering::Relaxed);
@@ -502,7 +528,7 @@ impl Slot {
         self.evicted.notified().await;
     }
 
-    /// Records that a request has begun. Until then, the slot is among the first to be evicted.
+    /// Records that a request is being served. Until then, the slot is among the first to be evicted.
     pub(crate) fn mark_used(&self) {
         if !self.is_busy.swap(true, Ordering::Relaxed) {
             self.limiter

@@ -3,10 +3,10 @@
 //! There is no default limit per client while slots are free, because thousands of nsqds may share one address behind a
 //! NAT or a proxy. Once all slots are taken, the first of these makes room for a new connection:
 //!
-//! 1. An *unused* connection, which has sent no request yet, although it has had the time. Otherwise, many addresses with
-//!    one such connection each could lock out everybody else.
-//! 2. The *idle* connection that has waited longest for its next request, whoever owns it. go-nsq keeps one for each
+//! 1. The *idle* connection that has waited longest for its next request, whoever owns it. go-nsq keeps one for each
 //!    consumer between its polls, and opens another if it is closed.
+//! 2. An *unused* connection, which has not completed the head of a request, although it has had the time. Otherwise, many
+//!    addresses with one such connection each could lock out everybody else.
 //! 3. A newer unused connection of a client that has more connections. Otherwise, a client that keeps reconnecting could
 //!    evict all other connections before their first request.
 //! 4. A connection of the client that has the most. So however many connections some clients open, others are served.
@@ -27,7 +27,7 @@ const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct FairShare<T> {
     max_connections: usize,
     max_per_client: usize,
-    /// Connections without a request, and when they were opened.
+    /// Connections without the complete head of a request, and since when that head is awaited.
     unused: ConnectionsByClient<(Instant, T)>,
     used: ConnectionsByClient<T>,
     idle: IdleConnections,
@@ -130,12 +130,10 @@ impl<T> FairShare<T> {
     }
 
     fn make_room_without_harm(&mut self, now: Instant) -> Option<Eviction<T>> {
-        if let Some(heaviest) = self.unused.heaviest()
-            && self.has_overdue_request(heaviest.client, now)
-        {
-            return self.evict_unused(heaviest);
-        }
-        self.close_idle(self.idle.longest())
+        self.close_idle(self.idle.longest()).or_else(|| {
+            let heaviest = self.unused.heaviest();
+            self.evict_unused(heaviest.filter(|it| self.has_overdue_request(it.client, now))?)
+        })
     }
 
     /// Picks a connection to close while more would stay open than a lowered limit allows.
@@ -223,7 +221,21 @@ impl<T> FairShare<T> {
         connection_id
     }
 
-    /// Records that a request has begun on this connection.
+    /// Records that a part of the next request's head has arrived. The connection is no longer idle, but a client that
+    /// never completes the head must not keep its slot as if it were being served.
+    pub(super) fn mark_incomplete_head(
+        &mut self,
+        client: IpAddr,
+        connection_id: u64,
+        now: Instant,
+    ) {
+        self.idle.remove(connection_id);
+        if let Some(handle) = self.used.remove(client, connection_id) {
+            self.unused.insert(client, connection_id, (now, handle));
+        }
+    }
+
+    /// Records that the head of a request is complete.
     pub(super) fn mark_used(&mut self, client: IpAddr, connection_id: u64) {
         if !self.idle.remove(connection_id)
             && let Some((_, handle)) = self.unused.remove(client, connection_id)
@@ -248,6 +260,13 @@ impl<T> FairShare<T> {
         if !was_unused && self.used.remove(client, connection_id).is_none() {
             self.evicted = self.evicted.saturating_sub(1);
         }
+    }
+
+    /// Whether more than three quarters of the port's slots, or of the client's own, are taken.
+    pub(super) fn is_near_limit(&self, client: IpAddr) -> bool {
+        let is_near = |count: usize, limit: usize| count > limit - limit.div_ceil(4);
+        is_near(self.open, self.max_connections)
+            || is_near(self.usage_of(client).connections, self.max_per_client)
     }
 
     fn usage_of(&self, client: IpAddr) -> ClientUsage {
@@ -478,6 +497,43 @@ mod tests {
             let decision = fair_share.admit_without_harm(ip(newcomer), (newcomer, 99), now);
             assert_eq!(decision, AdmitDecision::Full);
         }
+    }
+
+    #[test]
+    fn an_incomplete_head_outlasts_idle_connections_but_not_its_grace_period() {
+        let now = Instant::now();
+        let mut fair_share = full_fair_share(&used(&[1, 2]), now);
+        fair_share.mark_idle(ip(1), 0);
+        fair_share.mark_idle(ip(2), 1);
+        fair_share.mark_incomplete_head(ip(1), 0, now);
+        let late = now + FIRST_REQUEST_GRACE_PERIOD;
+        assert_eq!(
+            fair_share.admit(ip(3), (3, 2), late),
+            AdmitDecision::Evict(Eviction::Idle((2, 1)))
+        );
+        fair_share.remove(ip(2), 1);
+        let connection_id = fair_share.add(ip(3), (3, 2), now);
+        fair_share.mark_used(ip(3), connection_id);
+        assert_eq!(
+            fair_share.admit_without_harm(ip(4), (4, 3), now),
+            AdmitDecision::Full
+        );
+        // Further bytes of the head gain no time.
+        fair_share.mark_incomplete_head(ip(1), 0, late);
+        assert_eq!(
+            fair_share.admit_without_harm(ip(4), (4, 3), late),
+            evict(1, 0, 1)
+        );
+    }
+
+    #[test]
+    fn the_last_quarter_of_either_limit_is_near_it() {
+        let (mut fair_share, now) = (FairShare::new(8, 4), Instant::now());
+        let is_near = [1, 1, 1, 1, 2, 2, 3].map(|client| {
+            fair_share.add(ip(client), (), now);
+            fair_share.is_near_limit(ip(client))
+        });
+        assert_eq!(is_near, [false, false, false, true, false, false, true]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Finds out when a connection is idle: its last response is written completely, and no further request has begun.
+//! Finds out when a connection is idle: its last response is written completely, and no byte of another request has arrived.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,21 +7,28 @@ use std::task::{Context, Poll};
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::client::WriteStall;
+use super::uri_escape::RequestLengths;
 use crate::net::accept::ConnectionPermit;
 
 /// Reports the requests of one connection to its permit.
 pub(super) struct Activity<'a> {
     pub(super) permit: &'a ConnectionPermit,
     stall: Arc<WriteStall>,
+    lengths: RequestLengths,
     /// Each request in progress holds a clone.
     requests: Arc<()>,
 }
 
 impl<'a> Activity<'a> {
-    pub(super) fn new(permit: &'a ConnectionPermit, stall: Arc<WriteStall>) -> Self {
+    pub(super) fn new(
+        permit: &'a ConnectionPermit,
+        stall: Arc<WriteStall>,
+        lengths: RequestLengths,
+    ) -> Self {
         Activity {
             permit,
             stall,
+            lengths,
             requests: Arc::default(),
         }
     }
@@ -34,9 +41,14 @@ impl<'a> Activity<'a> {
     }
 
     /// Call this whenever hyper has polled the connection. It has then written all that it has, unless the write stalls.
-    pub(super) fn report_if_idle(&self) {
+    pub(super) fn report_if_waiting(&self) {
         let has_request_in_progress = Arc::strong_count(&self.requests) > 1;
-        if !has_request_in_progress && self.stall.since.lock().is_none() {
+        if has_request_in_progress || self.stall.since.lock().is_some() {
+            return;
+        }
+        if self.lengths.is_head_incomplete() {
+            self.permit.mark_incomplete_head();
+        } else {
             self.permit.mark_idle();
         }
     }

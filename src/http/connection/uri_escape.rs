@@ -9,7 +9,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Bytes;
@@ -29,6 +29,7 @@ pub(super) struct RequestLengths(Arc<Lengths>);
 #[derive(Debug, Default)]
 struct Lengths {
     head: AtomicUsize,
+    is_head_incomplete: AtomicBool,
     unread_body: AtomicU64,
 }
 
@@ -53,6 +54,18 @@ impl RequestLengths {
     /// The bytes of the head that hyper has received, including the white space that it drops.
     pub(super) fn head(&self) -> usize {
         self.0.head.load(Ordering::Relaxed)
+    }
+
+    /// Whether hyper has received a part of a head, and waits for the rest.
+    pub(super) fn is_head_incomplete(&self) -> bool {
+        self.0.is_head_incomplete.load(Ordering::Relaxed)
+    }
+
+    fn set_head(&self, length: usize, is_complete: bool) {
+        self.0.head.store(length, Ordering::Relaxed);
+        self.0
+            .is_head_incomplete
+            .store(length > 0 && !is_complete, Ordering::Relaxed);
     }
 
     fn unread_body(&self) -> u64 {
@@ -199,9 +212,7 @@ impl<S> EscapingStream<S> {
             let chunk = self.next_head_chunk(received);
             let length = chunk.escaped.as_ref().map_or(chunk.length, Vec::len);
             self.lengths
-                .0
-                .head
-                .store(earlier + length, Ordering::Relaxed);
+                .set_head(earlier + length, self.state == ParseState::Body);
             return chunk;
         }
         let length = if remaining == UNKNOWN_LENGTH {

@@ -1,6 +1,6 @@
 //! Tests that clients with very many connections, or with malformed input on any port, harm neither a member nor others.
 
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use socket2::{Domain, Socket, Type};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{WAIT_TIMEOUT, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, http, wait_for, wait_until};
 
 /// The source address of floods. All other connections in these tests come from 127.0.0.1.
 const FLOOD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
@@ -147,6 +147,54 @@ fn idle_connections_make_room_for_requests_but_a_watch_does_not() {
     read_until(&mut watch, "h2");
     assert_eq!(denied_connections(&member, "http"), 0);
     member.expect_log_count("connection limit reached", 0);
+}
+
+#[test]
+fn a_full_port_loses_no_request_that_has_begun_and_counts_what_it_closes() {
+    let mut member = Member::single(&[]);
+    member.shell_prelude = "ulimit -n 300".into();
+    member.start_and_wait();
+    let limit = member.metric("nsqlookup_connections_limit{interface=\"http\"}");
+    let connect = || {
+        let stream = connect_from(Ipv4Addr::LOCALHOST, member.http_port);
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        BufReader::new(stream)
+    };
+    let send = |stream: &mut BufReader<TcpStream>, text: &str| {
+        stream.get_mut().write_all(text.as_bytes()).unwrap();
+    };
+    let is_kept_alive = |stream: &mut BufReader<TcpStream>| {
+        http::read_response(stream).unwrap().header("connection") != Some("close")
+    };
+    let (request_line, rest) = ("GET /topics HTTP/1.1\r\n", "Host: member\r\n\r\n");
+    let _turn = FLOOD_TURN.lock();
+    // In one write with the first request, so that the member has the beginning of the second when it responds.
+    let mut slow = connect();
+    send(&mut slow, &[request_line, rest, request_line].concat());
+    assert!(is_kept_alive(&mut slow));
+
+    let mut kept = Vec::new();
+    for _ in 0..2 * limit {
+        let mut consumer = connect();
+        send(&mut consumer, &[request_line, rest].concat());
+        if is_kept_alive(&mut consumer) {
+            kept.push(consumer);
+        }
+    }
+    assert!(
+        (limit / 2..=limit * 3 / 4).contains(&(kept.len() as u64)),
+        "{} of {limit}",
+        kept.len()
+    );
+
+    // Only a burst that exceeds the free slots closes idle connections.
+    let _burst = Vec::from_iter((0..limit / 2).map(|_| connect()));
+    let closed = "nsqlookup_connections_denied_total{interface=\"http\",how=\"idle\"}";
+    wait_until("idle connections are closed", || {
+        member.metric(closed) >= limit / 8
+    });
+    send(&mut slow, rest);
+    assert_eq!(http::read_response(&mut slow).unwrap().status, 200);
 }
 
 #[test]
