@@ -166,7 +166,8 @@ fn log_transition(node: &PeerNode, error: Option<&str>, was_broken: bool) -> boo
             tracing::error!(peer, address, error, "the link to a peer is too slow");
         }
         (Some(LinkError::Other(error)), false) => {
-            tracing::error!(
+            // Only a warning, because name servers disagree for a while after a peer has got a new address.
+            tracing::warn!(
                 peer,
                 address,
                 error,

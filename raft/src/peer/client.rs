@@ -17,6 +17,7 @@ use std::time::Duration;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::Level;
 
 use crate::log_limiter::LogRateLimiter;
 use crate::peer::connection::{Connector, DialError, dial_as_guest};
@@ -216,7 +217,7 @@ impl PeerClient {
     }
 
     /// Records the outcome of a call. Logs one line when a peer stops responding, and one when it responds again. A
-    /// rejected handshake is logged as an error, since the address may lead to another process.
+    /// rejected handshake gets a line of its own, since the address may lead to another process.
     fn record_outcome(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
         let name = node.name.as_str();
         let address = node.address.as_str();
@@ -271,15 +272,15 @@ impl PeerClient {
                 .refusal_log_limiter
                 .allows(&format!("{name} {address} {refusal}"))
         {
-            let own_name = self.pool.local.identity().name;
-            tracing::error!(
-                member = own_name,
-                wanted = name,
-                address,
-                found,
-                refusal = refusal.describe(&own_name, found),
-                "a peer refuses connections from this member"
-            );
+            const MESSAGE: &str = "a peer refuses connections from this member";
+            let (member, wanted) = (self.pool.local.identity().name, name);
+            let level = refusal.log_level();
+            let refusal = refusal.describe(&member, found);
+            if level == Level::WARN {
+                tracing::warn!(member, wanted, address, found, refusal, "{MESSAGE}");
+            } else {
+                tracing::error!(member, wanted, address, found, refusal, "{MESSAGE}");
+            }
         }
     }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::Level;
 
 use crate::allowlist::Networks;
 use crate::log_limiter::LogRateLimiter;
@@ -131,7 +132,12 @@ impl<S: RpcService> Server<S> {
                     {
                         self.denied.not_allowed.fetch_add(1, Ordering::Relaxed);
                         let client = remote.ip().to_string();
-                        self.log_refusal(&client, remote, "the address is not in --peer-allow");
+                        self.log_refusal(
+                            &client,
+                            remote,
+                            "the address is not in --peer-allow",
+                            Level::ERROR,
+                        );
                         continue;
                     }
                     let (server, security) = (self.clone(), config.security.clone());
@@ -168,7 +174,12 @@ impl<S: RpcService> Server<S> {
         if let Err(error) = &secured
             && is_refusal(error)
         {
-            self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
+            self.log_refusal(
+                &remote.ip().to_string(),
+                remote,
+                &error.to_string(),
+                Level::ERROR,
+            );
         }
         let stream = secured?;
         if security.is_enabled() {
@@ -233,7 +244,12 @@ impl<S: RpcService> Server<S> {
                     handshake::send(stream, PROTOCOL_VERSION, &response).await?;
                 }
                 // Without the port, which differs for each connection.
-                self.log_refusal(&remote.ip().to_string(), remote, &error.to_string());
+                self.log_refusal(
+                    &remote.ip().to_string(),
+                    remote,
+                    &error.to_string(),
+                    Level::ERROR,
+                );
                 return Ok(None);
             }
         };
@@ -249,7 +265,7 @@ impl<S: RpcService> Server<S> {
             if !replaced && !refusal.is_transient() {
                 let client = &request.from.name;
                 let reason = refusal.describe(client, &self.service.identity().name);
-                self.log_refusal(client, remote, &reason);
+                self.log_refusal(client, remote, &reason, refusal.log_level());
             }
         }
         let response = self.handshake_response(record, admitted.clone().err());
@@ -276,10 +292,16 @@ impl<S: RpcService> Server<S> {
         io::Error::new(io::ErrorKind::ConnectionAborted, reason)
     }
 
-    fn log_refusal(&self, peer: &str, remote: SocketAddr, reason: &str) {
-        if self.refusal_log_limiter.allows(&format!("{peer} {reason}")) {
-            let member = self.service.identity().name;
-            tracing::error!(member, peer, %remote, reason, "refused a connection to the peer port");
+    fn log_refusal(&self, peer: &str, remote: SocketAddr, reason: &str, level: Level) {
+        const MESSAGE: &str = "refused a connection to the peer port";
+        if !self.refusal_log_limiter.allows(&format!("{peer} {reason}")) {
+            return;
+        }
+        let member = self.service.identity().name;
+        if level == Level::WARN {
+            tracing::warn!(member, peer, %remote, reason, "{MESSAGE}");
+        } else {
+            tracing::error!(member, peer, %remote, reason, "{MESSAGE}");
         }
     }
 

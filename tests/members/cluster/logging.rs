@@ -347,3 +347,25 @@ fn a_port_for_clients_in_the_initial_cluster_is_named_and_does_not_flood_the_log
         other.expect_log_count(line, 1);
     }
 }
+
+#[test]
+fn a_member_that_returns_at_another_address_causes_no_error() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.wait_until_all_have_met();
+    let moved = &mut cluster.members[0];
+    assert_eq!(moved.terminate(), Some(0));
+    // The others still have its old address, as if from a DNS cache.
+    moved.peer_port = free_port();
+    moved.start();
+    moved.wait_for_log("WARNING: a peer refuses connections from this member");
+    cluster.wait_ready();
+    for member in &cluster.members {
+        let log = member.log();
+        // A starved machine can raise a true alarm.
+        assert!(
+            !log.lines()
+                .any(|line| line.contains("ERROR") && !line.contains("alarm")),
+            "{log}"
+        );
+    }
+}

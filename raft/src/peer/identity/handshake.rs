@@ -14,6 +14,7 @@ mod wire;
 use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
+use tracing::Level;
 
 use crate::health::describe_rollback;
 use crate::peer::identity::boot_history::PeerRecord;
@@ -176,6 +177,15 @@ impl ConnectionRefusal {
     /// Whether the refusal is normal while a cluster bootstraps, and not worth a warning.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, ConnectionRefusal::NoCluster)
+    }
+
+    /// The level at which both ends log the refusal.
+    pub(crate) fn log_level(&self) -> Level {
+        match self {
+            // An outdated address causes these, as after each restart of a pod, until the DNS caches have expired.
+            Self::DialBackFailed { .. } | Self::WrongMember { .. } => Level::WARN,
+            _ => Level::ERROR,
+        }
     }
 
     /// Whether the server reports that it does not cover the client's record of it.
