@@ -86,9 +86,12 @@ pub(in crate::http) async fn channels(
     let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
     if let (Some(user_agent), Some(host)) = (headers.get(USER_AGENT), headers.get(HOST)) {
-        state
-            .broadcast_check
-            .on_channels_request(user_agent.as_bytes(), host.as_bytes());
+        state.broadcast_check.on_channels_request(
+            user_agent.as_bytes(),
+            host.as_bytes(),
+            &topic,
+            std::time::Instant::now(),
+        );
     }
     serve(&state, &client, Listing::Channels(topic), consistency, poll).await
 }
