@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::peer::message::RpcResult;
+use crate::peer::message::{RemoteError, RpcResult};
 use crate::timing::MAX_SUBMIT_TIMEOUT;
 use crate::write::proposer::Proposer;
 
@@ -25,7 +25,10 @@ pub(crate) async fn record_absence_before(
     }
     if view.is_leader() {
         // An earlier leader may have committed this very batch, which the registry shows only once this term has begun.
-        let _ = timeout(MAX_SUBMIT_TIMEOUT, state.wait_for_term(view.term())).await;
+        // After the timeout, the sender has given up on this attempt, so nothing is decided from an older registry.
+        timeout(MAX_SUBMIT_TIMEOUT, state.wait_for_term(view.term()))
+            .await
+            .map_err(|_| RemoteError::NotLeader)?;
     }
     if !state.read(|db| db.is_unrecorded_restart(batch)) {
         return Ok(());
