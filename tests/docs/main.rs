@@ -2,7 +2,7 @@
 //!
 //! - `markdown` (PURE) finds commands, code and links in a page.
 //! - `stories` runs the commands of each page, as its script in `stories/` says.
-//! - `names` checks flags, variables, endpoints and files. `links` checks links.
+//! - `names` checks flags, variables, endpoints and files, and generates the tables of flags. `links` checks links.
 //! - `chart` renders the Helm chart.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 

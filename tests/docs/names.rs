@@ -40,6 +40,10 @@ const FILE_SYSTEM_PATHS: [&str; 9] = [
     "/var",
 ];
 
+/// The comments that enclose the generated tables of flags in `docs/reference.md`.
+const SETTINGS_START: &str = "<!-- Generated from the source. To regenerate: RENEW=1 cargo test --test docs every_setting -->";
+const SETTINGS_END: &str = "<!-- End of the generated tables. -->";
+
 /// A script that prints the endpoints and metrics that members do not have.
 const PRINT_UNKNOWN_SCRIPT: &str = r#"
 cluster
@@ -192,20 +196,33 @@ fn flags_and_variables_exist() {
 
 #[test]
 fn the_reference_has_every_setting() {
+    let file = "docs/reference.md";
+    let reference = read_repo_file(file);
+    let (before, rest) = reference.split_once(SETTINGS_START).expect(SETTINGS_START);
+    let (_, after) = rest.split_once(SETTINGS_END).expect(SETTINGS_END);
+    let tables = setting_tables();
+    let text = format!("{before}{SETTINGS_START}\n\n{tables}{SETTINGS_END}{after}");
+    if std::env::var_os("RENEW").is_some() {
+        std::fs::write(repo_root().join(file), text).unwrap();
+    } else {
+        assert!(
+            reference == text,
+            "{file} is out of date: run RENEW=1 cargo test --test docs every_setting"
+        );
+    }
+}
+
+/// Formats a heading and a table for each group of flags in a member's usage text.
+fn setting_tables() -> String {
     let usage = config::usage().replace(", with one dash or two:", ":");
     let start = usage.find("nsqlookupd's flags:").unwrap();
     let (flags, _) = usage[start..].split_once("\n\nEach flag can also").unwrap();
-    let reference = read_repo_file("docs/reference.md");
-    for group in flags.split("\n\n") {
-        let table: String = group.split("\n  -").skip(1).map(setting_row).collect();
+    let tables = flags.split("\n\n").map(|group| {
+        let rows: String = group.split("\n  -").skip(1).map(setting_row).collect();
         let heading = group.split(":\n").next().unwrap();
-        let section =
-            format!("### {heading}\n\n| flag | default | meaning |\n|---|---|---|\n{table}\n");
-        assert!(
-            reference.contains(&section),
-            "docs/reference.md must have this section:\n{section}"
-        );
-    }
+        format!("### {heading}\n\n| flag | default | meaning |\n|---|---|---|\n{rows}\n")
+    });
+    tables.collect()
 }
 
 /// Formats a table row from a flag's entry in the usage text, which is given without its first dash.
