@@ -86,5 +86,5 @@ fn has_target(from: &str, page: &Page, link: &str) -> bool {
 }
 
 fn has_anchor(page: &Page, anchor: &str) -> bool {
-    page.anchors.iter().any(|known| known == anchor)
+    page.line_of(anchor).is_some()
 }

@@ -11,7 +11,7 @@ pub(crate) struct Page {
     /// The targets of all links and images.
     pub(crate) links: Vec<(usize, String)>,
     /// The anchors of all headings, as GitHub makes them.
-    pub(crate) anchors: Vec<String>,
+    pub(crate) anchors: Vec<(usize, String)>,
 }
 
 /// The paragraph that is being read.
@@ -82,8 +82,8 @@ impl Page {
                 if let Some(heading) = line.trim_start_matches('#').strip_prefix(' ')
                     && line.starts_with('#')
                 {
-                    page.anchors
-                        .push(unique_anchor(heading_anchor(heading), &mut anchors));
+                    let anchor = unique_anchor(heading_anchor(heading), &mut anchors);
+                    page.anchors.push((number, anchor));
                 }
                 paragraph.text += line;
                 paragraph.text += "\n";
@@ -91,6 +91,12 @@ impl Page {
         }
         page.end_paragraph(&mut paragraph);
         page
+    }
+
+    /// Returns the line of the heading that has this anchor.
+    pub(crate) fn line_of(&self, anchor: &str) -> Option<usize> {
+        let found = self.anchors.iter().find(|(_, known)| known == anchor);
+        found.map(|(line, _)| *line)
     }
 
     /// Records the inline code and links of a paragraph, and clears the paragraph.
@@ -167,5 +173,7 @@ fn inline_code_links_and_anchors_are_parsed() {
     let code_spans = [(1, "--a".into()), (4, "f g | h".into())];
     assert_eq!(page.code_spans, code_spans);
     assert_eq!(page.links, [(3, "d.md#e".into())]);
-    assert_eq!(page.anchors, ["its---a", "twice", "twice-1"]);
+    let anchors = [(1, "its---a"), (11, "twice"), (13, "twice-1")];
+    let anchors = anchors.map(|(line, anchor)| (line, anchor.to_string()));
+    assert_eq!(page.anchors, anchors);
 }

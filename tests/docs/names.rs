@@ -10,7 +10,7 @@ use raftlookupd::config;
 use raftlookupd::error::Result;
 
 use crate::markdown::Page;
-use crate::stories::run_story;
+use crate::stories::{ALL_LINES, run_story};
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
@@ -270,7 +270,7 @@ fn endpoints_and_metrics_exist() {
     let script = format!("names='{}'\n{PRINT_UNKNOWN_SCRIPT}", names.join(" "));
     std::fs::write(&story, script).unwrap();
     let title = "the names of endpoints and metrics";
-    if let Some(unknown) = run_story(title, &Page::default(), &story) {
+    if let Some(unknown) = run_story(title, &Page::default(), ALL_LINES, &story) {
         assert_eq!(unknown, "");
     }
 }

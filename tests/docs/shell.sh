@@ -12,7 +12,7 @@ world=$PWD
 host=terminal
 address=127.0.0.1
 name=lookupd-a
-block=
+block=$FIRST_LINE
 # The process groups in the background.
 groups=()
 # All blocks that were entered.
@@ -238,5 +238,6 @@ trap finish EXIT
 source "$1"
 
 for block in $(cd "$world/blocks/$PAGE" && ls | grep 'sh$'); do
+  [[ $block > $FIRST_LINE && $block < $END_LINE ]] || continue
   [ -n "${entered[$(<"$world/blocks/$PAGE/$block")]-}" ] || { echo "$(place) is not in $1" && exit 1; }
 done

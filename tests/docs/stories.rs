@@ -1,8 +1,11 @@
 //! Runs the commands of the docs against real members. Each page with commands has a story in `stories/`, which is a
 //! script that runs the commands in the order of the page. `shell.sh` defines the functions that stories use.
+//!
+//! If a page has procedures that start from different setups, a further story can take over at a heading.
 
 use std::ffi::OsString;
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -48,13 +51,16 @@ const PAGES_WITHOUT_STORY: [&str; 3] = [
     "docs/development/testing.md",
 ];
 
+/// The lines of a whole page. The files of blocks have four digits for their line.
+pub(crate) const ALL_LINES: Range<usize> = 0..9999;
+
 macro_rules! stories {
-    ($($name:ident $file:literal)*) => {
-        const STORIES: &[&str] = &[$($file),*];
+    ($($name:ident $start:literal)*) => {
+        const STORIES: &[&str] = &[$($start),*];
         $(#[test]
         #[ignore = "run by tests/run long"]
         fn $name() {
-            run_story_of_page($file);
+            run_story_from($start, stringify!($name));
         })*
     };
 }
@@ -93,12 +99,19 @@ fn every_page_with_commands_has_a_story() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-fn run_story_of_page(file: &str) {
-    let name = Path::new(file).with_extension("sh");
+/// Runs the story that starts at `PAGE` or `PAGE#ANCHOR`. Its script is named after the page, or else after the test.
+fn run_story_from(start: &str, test: &str) {
+    let (file, name) = match start.split_once('#') {
+        Some((file, _)) => (file, test.replace('_', "-")),
+        None => (start, start.to_string()),
+    };
+    let name = Path::new(&name).with_extension("sh");
     let story = repo_root()
         .join("tests/docs/stories")
         .join(name.file_name().unwrap());
-    if let Some(stdout) = run_story(file, &parse_page(file), &story) {
+    let page = parse_page(file);
+    let lines = lines_of_story(start, file, &page);
+    if let Some(stdout) = run_story(file, &page, lines, &story) {
         for line in stdout.lines() {
             match line.strip_prefix("SKIPPED: ") {
                 Some(reason) => skip(reason),
@@ -108,8 +121,26 @@ fn run_story_of_page(file: &str) {
     }
 }
 
-/// Runs a story and returns its output, or `None` if it cannot run on this machine.
-pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String> {
+/// Returns the lines from the start of a story to the start of the page's next story.
+fn lines_of_story(start: &str, file: &str, page: &Page) -> Range<usize> {
+    let heading_line = |start: &str| {
+        let anchor = start.strip_prefix(file)?.strip_prefix('#')?;
+        let line = page.line_of(anchor);
+        Some(line.unwrap_or_else(|| panic!("{start} is not a heading")))
+    };
+    let first = heading_line(start).unwrap_or(ALL_LINES.start);
+    let others = STORIES.iter().copied().filter_map(heading_line);
+    let next = others.filter(|line| *line > first).min();
+    first..next.unwrap_or(ALL_LINES.end)
+}
+
+/// Runs a story that must enter all commands in these lines. Returns its output, or `None` if it cannot run on this machine.
+pub(crate) fn run_story(
+    file: &str,
+    page: &Page,
+    lines: Range<usize>,
+    story: &Path,
+) -> Option<String> {
     if cfg!(not(target_os = "linux")) {
         skip("run on Linux, which has the loopback addresses and GNU tools that the stories use");
         return None;
@@ -126,7 +157,8 @@ pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String>
     };
     let dir = tempfile::tempdir().unwrap();
     // A story can refer to the procedures of other pages.
-    for other in STORIES.iter().filter(|other| **other != file) {
+    let pages = STORIES.iter().filter(|start| !start.contains('#'));
+    for other in pages.filter(|other| **other != file) {
         write_blocks(other, &parse_page(other), dir.path());
     }
     write_blocks(file, page, dir.path());
@@ -142,6 +174,8 @@ pub(crate) fn run_story(file: &str, page: &Page, story: &Path) -> Option<String>
         .envs(variables.into_iter().flatten())
         .env("PATH", search_path())
         .env("PAGE", file)
+        .env("FIRST_LINE", format!("{:04}", lines.start))
+        .env("END_LINE", format!("{:04}", lines.end))
         .env("REPOSITORY", repo_root())
         .env("DEADLINE", WAIT_TIMEOUT_SECS)
         .stdin(Stdio::null())
