@@ -7,7 +7,8 @@ kubectl() {
 }
 
 for text in 'helm install lookup' 'aliases.service' 'ips=$(' '--replicas=1' 'enabled=false' 'enabled=true' 'rollout restart' \
-  'helm uninstall' 'helm get values' 'kubectl create secret' 'kubectl patch pvc' 'kubectl apply'; do
+  'helm uninstall' 'OLD=http' '-f members.yaml' 'replicaCount=0' \
+  'helm get values' 'kubectl create secret' 'kubectl patch pvc' 'kubectl apply'; do
   skip "$text" 'needs Kubernetes'
 done
 cluster

@@ -17,10 +17,8 @@ shows 'raftlookupd diff' 'no differences'
 run '"[$NEW_TCP]"'
 shows '$url/nodes' '"producers":[]'
 
-# Rolling back
+# Go back to the old machines
 eventually raftlookupd channel create reports monthly
 run '"[$OLD_TCP,$NEW_TCP]"'
 run '--to $url'
 shows 'raftlookupd diff' 'no differences'
-
-for text in 'rl import' '-f members.yaml' 'nsqlookupd.enabled=false'; do skip "$text" 'needs Kubernetes'; done
