@@ -11,7 +11,7 @@ until raftlookupd queues orders | grep 'legacy  *3' >/dev/null; do pause; done
 curl -sf -X POST '127.0.0.1:4151/channel/create?topic=orders&channel=billing'
 
 # Add a channel
-from docs/installation.md enter 'set = "shop"'
+enter 'set = "shop"'
 echo "$text" >topics.toml
 shows 'raftlookupd apply topics.toml' 'waiting for the members'
 if grep warning "$output"; then exit 1; fi
