@@ -49,6 +49,7 @@ fn what_releases_cite_still_exists() {
     let index = parse_page("docs/README.md");
     for link in [
         "behaviour.md#when-nsqd-gets-ok",
+        "compatibility.md",
         "earlier-releases.md#a-comment-in-the-secrets-file",
         "installation.md#connect-nsqadmin",
         "kubernetes.md#in-place-of-the-nsqlookupds-of-nsqs-chart",
@@ -56,14 +57,17 @@ fn what_releases_cite_still_exists() {
         "kubernetes.md#service-meshes",
         "membership.md",
         "migration.md#swap-in-place",
+        "operations.md",
         "other-installations.md#docker-compose",
         "other-installations.md#one-load-balancer",
+        "quick-start.md#docker-compose",
         "reference.md#exit-statuses",
         "repairs.md",
         "security.md#add-a-secret-or-tls-to-a-running-cluster",
         "security.md#rebuild-a-lost-directory",
         "security.md#replace-the-ca",
         "security.md#use-your-own-ca",
+        "upgrading.md",
     ] {
         assert!(has_target("docs/README.md", &index, link), "{link}");
     }

@@ -45,11 +45,7 @@ const MACHINE_VARIABLES: [&str; 4] = [
 const DOCUMENTED_PORTS: [u16; 4] = [4150, 4160, 4161, 4162];
 
 /// Pages whose commands only build, test or publish.
-const PAGES_WITHOUT_STORY: [&str; 3] = [
-    "CONTRIBUTING.md",
-    "docs/performance.md",
-    "docs/development/testing.md",
-];
+const PAGES_WITHOUT_STORY: [&str; 2] = ["CONTRIBUTING.md", "docs/development/testing.md"];
 
 /// The lines of a whole page. The files of blocks have four digits for their line.
 pub(crate) const ALL_LINES: Range<usize> = 0..9999;
@@ -71,7 +67,8 @@ stories! {
     kubernetes "docs/kubernetes.md"
     membership "docs/membership.md"
     migration "docs/migration.md"
-    migration_beside "docs/migration-beside.md"
+    migration_beside "docs/migration.md#migrate-to-other-machines"
+    migration_single "docs/migration.md#replace-one-nsqlookupd"
     operations "docs/operations.md"
     other_installations "docs/other-installations.md"
     quick_start "docs/quick-start.md"
@@ -81,10 +78,11 @@ stories! {
     releasing "docs/development/releasing.md"
     security "docs/security.md"
     topics "docs/topics.md"
-    tour "docs/tour.md"
+    tour "docs/quick-start.md#tour"
     troubleshooting "docs/troubleshooting.md"
     upgrading "docs/upgrading.md"
-    watching "docs/watching.md"
+    watching "docs/reference.md#watching-topics"
+    without_the_package "docs/other-installations.md#systemd-without-the-package"
 }
 
 #[test]

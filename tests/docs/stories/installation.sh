@@ -11,9 +11,9 @@ eventually nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
 curl -sf -d early 'nsqd1:4151/pub?topic=orders' >/dev/null
 
 # Declare your channels. Each gets the message that was waiting.
-enter 'set = "shop"'
+from docs/topics.md enter 'set = "shop"'
 echo "$text" >topics.toml
-run 'raftlookupd apply'
+from docs/topics.md run 'raftlookupd apply'
 channels_with_message() { [ "$(raftlookupd queues orders | awk '$3 == 1 { print $2 }' | xargs)" = "$*" ]; }
 eventually channels_with_message billing shipping
 

@@ -78,7 +78,7 @@ each is_secure
 
 # Finish the migration
 run '--output=declared'
-from docs/installation.md run 'raftlookupd apply'
+from docs/topics.md run 'raftlookupd apply'
 from docs/installation.md run 'raftlookupd backup'
 raftlookupd backup export raftlookupd.backup | grep back-host3 >/dev/null
 

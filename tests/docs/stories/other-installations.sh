@@ -1,9 +1,5 @@
-use_machines
+background '--repair-channels=on'
+ready host1
+curl -s 127.0.0.1:4161/metrics | grep -x 'nsqlookup_channel_repair_info{setting="on"} 1' >/dev/null
 
-skip 'systemd-sysusers' 'needs systemd and a checkout on the machine'
-
-# A cluster from the command line
-each boot
-each background 'raftlookupd --name=lookupd-a'
-eventually execute host1 raftlookupd status
-each repairs_channels
+for text in 'docker run' 'docker compose run' 'docker stop'; do skip "$text" 'needs Docker'; done

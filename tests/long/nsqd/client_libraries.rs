@@ -88,7 +88,7 @@ fn example_path(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Runs an example of docs/watching.md, and kills the first member in its list of endpoints.
+/// Runs a watcher of docs/examples, and kills the first member in its list of endpoints.
 fn assert_example_follows_a_topic(command: &mut Command) {
     let mut cluster = Cluster::start(3, &[]);
     let _h1 = cluster.members[1].register_nsqd("h1", "orders", "");

@@ -1,0 +1,9 @@
+use_machines
+
+skip 'systemd-sysusers' 'needs systemd and a checkout on the machine'
+
+# A cluster from the command line
+each boot
+each background 'raftlookupd --name=lookupd-a'
+eventually execute host1 raftlookupd status
+each repairs_channels
