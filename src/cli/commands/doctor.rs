@@ -131,6 +131,10 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
         warnings.extend(queues::check_health(nsqd, stats));
     }
     let mut found_queues = on_nsqds.queues();
+    for queue in &mut found_queues {
+        // A hidden nsqd was not asked, and may have the channel.
+        queue.gets_no_messages &= survey.hidden.is_empty();
+    }
     warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
     warnings.extend(
         found_queues

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::comparison::{Names, Queue, QueueProblem, Registry, compare, group_names};
+use super::comparison::{Names, Queue, QueueProblem, Registry, compare, contains, group_names};
 use super::knowledge::Knowledge;
 use super::{Fleet, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
@@ -16,6 +16,8 @@ use crate::nsqd::client::stats::NsqdStats;
 #[derive(Default)]
 pub(crate) struct FleetSurvey {
     pub(super) registry: Registry,
+    /// The names that the first read of the registry has listed.
+    pub(super) listed_at_first: Names,
     /// By the address of the nsqd.
     pub(crate) reports: BTreeMap<String, NsqdStats>,
     /// The nsqds that have not reported, or whose report may not be the only one at their address, each with the reason.
@@ -26,7 +28,10 @@ impl FleetSurvey {
     pub(crate) fn queues(&self) -> Vec<Queue<'_>> {
         let mut queues = compare(&self.registry, &self.reports);
         for queue in &mut queues {
-            queue.gets_no_messages = queue.is_unreported_channel() && self.covers(queue.topic);
+            // A channel that only the second read lists may be newer than the reports.
+            queue.gets_no_messages = queue.is_unreported_channel()
+                && contains(&self.listed_at_first, queue.topic, queue.channel)
+                && self.covers(queue.topic);
         }
         queues
     }
@@ -68,13 +73,29 @@ impl FleetSurvey {
 
     /// The nsqds whose names differ from the registry's.
     fn differing_nsqds(&self) -> BTreeSet<String> {
-        self.queues()
-            .into_iter()
-            .flat_map(|queue| queue.problems)
+        let queues = self.queues();
+        let with_problems = queues
+            .iter()
+            .flat_map(|queue| &queue.problems)
             .filter(|(problem, _)| {
                 matches!(problem, QueueProblem::Missing | QueueProblem::Unlisted)
             })
-            .flat_map(|(_, nsqds)| nsqds)
+            .flat_map(|(_, nsqds)| nsqds.iter().copied());
+        // Any nsqd of its topic may have created such a channel since its report.
+        let starved = queues.iter().filter(|queue| queue.gets_no_messages);
+        let topics = BTreeSet::from_iter(starved.map(|queue| queue.topic));
+        let has_such_topic = |stats: &NsqdStats| {
+            stats
+                .topics
+                .iter()
+                .any(|topic| topics.contains(&*topic.name))
+        };
+        let with_such_topics = self
+            .reports
+            .iter()
+            .filter(|(_, stats)| has_such_topic(stats));
+        with_problems
+            .chain(with_such_topics.map(|(address, _)| address.as_str()))
             .map(String::from)
             .collect()
     }
@@ -89,6 +110,7 @@ impl Fleet<'_> {
     ) -> Result<FleetSurvey, CliError> {
         let mut survey = self.ask(nsqds, topic).await;
         survey.registry = self.read_registry(topic).await?;
+        survey.listed_at_first = survey.registry.listed.clone();
         let differing = survey.differing_nsqds();
         if differing.is_empty() {
             return Ok(survey);

@@ -156,6 +156,21 @@ fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
 }
 
 #[test]
+fn a_channel_that_is_created_during_the_survey_is_not_said_to_get_no_messages() {
+    let member = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    nsqd.intercept(|path, state| {
+        (path == "/stats").then(|| {
+            let stats = state.stats().to_string();
+            state.create("orders", &format!("fresh{}", state.requests.len()));
+            (200, stats)
+        })
+    });
+    let output = member.cli("queues").expect_stdout(0, "fresh");
+    assert!(!output.stdout.contains("gets no messages"), "{output:?}");
+}
+
+#[test]
 fn a_channel_on_none_of_its_topics_nsqds_is_first_said_to_get_no_messages() {
     let member = start();
     member.post_ok("/channel/create?topic=orders&channel=shipping");
