@@ -18,6 +18,8 @@ pub(super) struct Group {
     examples: Vec<String>,
     /// It is about the first example, whose names its commands contain.
     advice: Option<String>,
+    /// Whether the examples are different faults, so that none stands for another.
+    shows_all: bool,
 }
 
 impl Group {
@@ -27,6 +29,15 @@ impl Group {
             severity,
             examples,
             advice: None,
+            shows_all: false,
+        }
+    }
+
+    fn count_shown(&self, max_examples: usize) -> usize {
+        if self.shows_all {
+            self.examples.len()
+        } else {
+            max_examples.min(self.examples.len())
         }
     }
 
@@ -41,7 +52,7 @@ impl Group {
         };
         let mut lines = vec![format!("{}{count}: {first}", self.severity)];
         lines.extend(self.advice.iter().map(|advice| format!("  {advice}")));
-        let others = others.iter().take(max_examples - 1);
+        let others = others.iter().take(self.count_shown(max_examples) - 1);
         lines.extend(others.map(|example| format!("  also {example}")));
         lines.iter().map(|line| escape(line).to_string()).collect()
     }
@@ -52,12 +63,14 @@ pub(super) fn group_by_kind(severity: &'static str, findings: &[Finding]) -> Vec
     let mut findings = Vec::from_iter(findings);
     findings.sort_by_cached_key(|finding| {
         let rank = HELP.find(&format!("\n  {} ", finding.kind));
-        (rank, Reverse(finding.weight))
+        (rank.unwrap_or(usize::MAX), Reverse(finding.weight))
     });
     let to_group = |findings: &[&Finding]| Group {
         severity,
         examples: findings.iter().map(|finding| finding.describe()).collect(),
         advice: findings.first().map(|finding| finding.advise()),
+        // A dead member must not hide the full disk of another. The number of members bounds these findings.
+        shows_all: findings.iter().all(|finding| finding.kind == "cluster"),
     };
     let kinds = findings.chunk_by(|one, next| one.kind == next.kind);
     kinds.map(to_group).collect()
@@ -77,7 +90,9 @@ pub(super) fn summarize(groups: &[Group], max_lines: usize) -> Summary {
             .iter()
             .flat_map(|group| group.to_lines(count))
             .collect(),
-        is_complete: groups.iter().all(|group| group.examples.len() <= count),
+        is_complete: groups
+            .iter()
+            .all(|group| group.count_shown(count) == group.examples.len()),
     };
     (2..=MAX_EXAMPLES)
         .rev()
@@ -120,13 +135,20 @@ mod tests {
 
     #[test]
     fn a_lack_of_room_costs_examples_but_no_kind() {
-        let findings = ["hidden", "cluster"].repeat(3).into_iter();
+        let findings = ["hidden", "unreachable"].repeat(3).into_iter();
         let findings = Vec::from_iter(findings.map(|kind| finding(kind, "a")));
         let groups = group_by_kind("error", &findings);
         for (max_lines, expected) in [(8, (8, true)), (7, (6, false)), (1, (4, false))] {
             let summary = summarize(&groups, max_lines);
             assert_eq!((summary.lines.len(), summary.is_complete), expected);
         }
+    }
+
+    #[test]
+    fn no_problem_of_the_cluster_is_left_out() {
+        let findings = ["a", "b", "c", "d", "e"].map(|about| finding("cluster", about));
+        let summary = summarize(&group_by_kind("error", &findings), 1);
+        assert_eq!((summary.lines.len(), summary.is_complete), (6, true));
     }
 
     #[test]
