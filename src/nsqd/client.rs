@@ -264,8 +264,9 @@ impl NsqdClient {
 
     /// The addresses of the connected publishers, of any topic.
     pub(crate) async fn publishers(&self) -> Result<Vec<String>, NsqdError> {
-        // A topic would make the response smaller, but an nsqd that lacks that topic then lists no publishers.
-        let target = stats_target(StatsFormat::Json, None, true);
+        // A channel that cannot exist leaves out all consumers, whose list could exceed the size limit. A topic would
+        // shorten the response too, but an nsqd that lacks that topic then lists no publishers.
+        let target = stats_target(StatsFormat::Json, None, true) + "&channel=*";
         let response = self
             .send(
                 Method::GET,
