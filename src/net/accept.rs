@@ -316,7 +316,7 @@ impl ConnectionLimiter {
         let mut spares_requests = has_idle_connections;
         let connection_id = loop {
             let decide = if spares_requests {
-                FairShare::admit_without_harm
+                FairShare::admit_sparing_requests
             } else {
                 FairShare::admit
             };

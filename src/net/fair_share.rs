@@ -99,14 +99,14 @@ impl<T> FairShare<T> {
 
     /// Decides whether to admit a new connection.
     pub(super) fn admit(&mut self, client: IpAddr, handle: T, now: Instant) -> AdmitDecision<T> {
-        match self.admit_without_harm(client, handle, now) {
+        match self.admit_sparing_requests(client, handle, now) {
             AdmitDecision::Full => self.evict_for(client, now),
             decision => decision,
         }
     }
 
     /// The same, but spares all connections that have a request in progress, or are about to send their first.
-    pub(super) fn admit_without_harm(
+    pub(super) fn admit_sparing_requests(
         &mut self,
         client: IpAddr,
         handle: T,
@@ -125,11 +125,11 @@ impl<T> FairShare<T> {
         if self.evicted > 0 {
             return AdmitDecision::WaitForEviction;
         }
-        self.make_room_without_harm(now)
+        self.make_room_sparing_requests(now)
             .map_or(AdmitDecision::Full, AdmitDecision::Evict)
     }
 
-    fn make_room_without_harm(&mut self, now: Instant) -> Option<Eviction<T>> {
+    fn make_room_sparing_requests(&mut self, now: Instant) -> Option<Eviction<T>> {
         self.close_idle(self.idle.longest()).or_else(|| {
             let heaviest = self.unused.heaviest();
             self.evict_unused(heaviest.filter(|it| self.has_overdue_request(it.client, now))?)
@@ -141,7 +141,7 @@ impl<T> FairShare<T> {
         if self.open.saturating_sub(self.evicted) <= self.max_connections {
             return None;
         }
-        if let Some(eviction) = self.make_room_without_harm(now) {
+        if let Some(eviction) = self.make_room_sparing_requests(now) {
             return Some(eviction);
         }
         // The slot belongs to another interface, which must not wait for a request to end.
@@ -494,7 +494,7 @@ mod tests {
                 fair_share.remove(ip(client), position as u64);
                 fair_share.add(ip(newcomer), (newcomer, 99), now);
             }
-            let decision = fair_share.admit_without_harm(ip(newcomer), (newcomer, 99), now);
+            let decision = fair_share.admit_sparing_requests(ip(newcomer), (newcomer, 99), now);
             assert_eq!(decision, AdmitDecision::Full);
         }
     }
@@ -515,13 +515,13 @@ mod tests {
         let connection_id = fair_share.add(ip(3), (3, 2), now);
         fair_share.mark_used(ip(3), connection_id);
         assert_eq!(
-            fair_share.admit_without_harm(ip(4), (4, 3), now),
+            fair_share.admit_sparing_requests(ip(4), (4, 3), now),
             AdmitDecision::Full
         );
         // Further bytes of the head gain no time.
         fair_share.mark_incomplete_head(ip(1), 0, late);
         assert_eq!(
-            fair_share.admit_without_harm(ip(4), (4, 3), late),
+            fair_share.admit_sparing_requests(ip(4), (4, 3), late),
             evict(1, 0, 1)
         );
     }

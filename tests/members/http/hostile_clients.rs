@@ -188,7 +188,7 @@ fn a_full_port_loses_no_request_that_has_begun_and_counts_what_it_closes() {
     );
 
     // Only a burst that exceeds the free slots closes idle connections.
-    let _burst = Vec::from_iter((0..limit / 2).map(|_| connect()));
+    let _burst = Vec::from_iter((kept.len() as u64..limit + limit / 8).map(|_| connect()));
     let closed = "nsqlookup_connections_denied_total{interface=\"http\",how=\"idle\"}";
     wait_until("idle connections are closed", || {
         member.metric(closed) >= limit / 8
