@@ -129,11 +129,11 @@ pub(crate) fn load_with_warnings(
         Some(path) => file::load(path.as_ref())?,
     };
     warnings.extend(file.warnings);
-    Config::parse_canonical(&file.settings, Source::File)?;
-
-    let settings = [&file.settings[..], &variables.settings, &from_flags].concat();
-    let mut config = Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?;
-    config.file_settings = file.settings;
+    let config = combine(
+        file.settings,
+        [variables.settings, from_flags].concat(),
+        hostname,
+    )?;
     let address_warning =
         crate::net::address::unusable_host_warning("broadcast-address", config.broadcast_address());
     warnings.extend(address_warning.map(Warning::Notice));
@@ -143,6 +143,17 @@ pub(crate) fn load_with_warnings(
             .iter()
             .map(|warning| warning.text().into())
             .collect(),
+    })
+}
+
+/// Combines the settings of the file with those that override them, and checks the result.
+fn combine(file_settings: Vec<String>, overrides: Vec<String>, hostname: &str) -> Result<Config> {
+    Config::parse_canonical(&file_settings, Source::File)?;
+    let settings = [&file_settings[..], &overrides].concat();
+    Ok(Config {
+        file_settings,
+        overrides,
+        ..Config::parse_canonical(&settings, Source::CommandLine)?.finalize(hostname)?
     })
 }
 
@@ -271,7 +282,14 @@ mod tests {
                 "--{flag} is given 2 times, and only the last value is used: to use all, write --{flag}={first},{last}"
             );
             assert_eq!(warnings(&[&dropped, &kept]), [Warning::Notice(expected)]);
-            assert_eq!(config(&[&dropped, &kept]), config(&[&kept]));
+            let without_sources = |config| Config {
+                overrides: Vec::new(),
+                ..config
+            };
+            assert_eq!(
+                without_sources(config(&[&dropped, &kept])),
+                without_sources(config(&[&kept]))
+            );
             assert_eq!(warnings(&[&kept, &kept]), []);
         }
         assert_eq!(warnings(&["--name=a", "--name=b"]), []);

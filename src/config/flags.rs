@@ -256,6 +256,9 @@ pub struct Config {
     /// What the configuration file contained, in the canonical form.
     #[arg(skip)]
     pub(super) file_settings: Vec<String>,
+    /// The settings of the environment and the command line, which override those of the file.
+    #[arg(skip)]
+    pub(super) overrides: Vec<String>,
 }
 
 /// Whether TLS clients need a certificate. nsqd also has `require`, which accepts any certificate

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::config::flags::{Source, config_key, split_setting};
-use crate::config::{Config, file};
+use crate::config::flags::{config_key, split_setting};
+use crate::config::{Config, combine, file};
 use crate::error::Result;
 
 /// The configuration file, as it was at the member's start.
@@ -12,6 +12,8 @@ use crate::error::Result;
 pub(crate) struct LoadedFile {
     path: PathBuf,
     settings: BTreeSet<String>,
+    overrides: Vec<String>,
+    hostname: String,
 }
 
 impl LoadedFile {
@@ -20,6 +22,8 @@ impl LoadedFile {
         Some(LoadedFile {
             path: config.file()?.into(),
             settings: config.file_settings.iter().cloned().collect(),
+            overrides: config.overrides.clone(),
+            hostname: config.hostname.clone(),
         })
     }
 
@@ -31,21 +35,41 @@ impl LoadedFile {
 
     fn compare(&self) -> Result<Vec<String>> {
         let current = file::load(&self.path)?;
-        Config::parse_canonical(&current.settings, Source::File)?;
+        // The advice to restart must not stop a member that could not start again.
+        combine(
+            current.settings.clone(),
+            self.overrides.clone(),
+            &self.hostname,
+        )?;
         let mut warnings = Vec::from_iter(current.warnings.iter().map(|it| it.text().to_string()));
         let settings = BTreeSet::from_iter(current.settings);
-        let changed = settings.symmetric_difference(&self.settings);
-        let keys =
-            BTreeSet::from_iter(changed.filter_map(|it| Some(config_key(split_setting(it)?.0))));
-        if !keys.is_empty() {
+        let changed = keys_of(settings.symmetric_difference(&self.settings));
+        let overridden = keys_of(&self.overrides);
+        let (ignored, delayed): (Vec<_>, Vec<_>) = changed
+            .into_iter()
+            .partition(|key| overridden.contains(key));
+        let path = self.path.display();
+        if !ignored.is_empty() {
+            let keys = ignored.join(", ");
             warnings.push(format!(
-                "a reload does not apply changes of {}: restart the member to apply {}",
-                self.path.display(),
-                Vec::from_iter(keys).join(", ")
+                "a change in {path} has no effect, because a flag or variable overrides {keys}"
+            ));
+        }
+        if !delayed.is_empty() {
+            let keys = delayed.join(", ");
+            warnings.push(format!(
+                "a reload does not apply changes in {path}: restart the member to apply {keys}"
             ));
         }
         Ok(warnings)
     }
+}
+
+fn keys_of<'a>(settings: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
+    let names = settings
+        .into_iter()
+        .filter_map(|setting| split_setting(setting));
+    names.map(|(name, _)| config_key(name)).collect()
 }
 
 #[cfg(test)]
@@ -58,7 +82,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "name = 'a'\nlog_level = 'info'").unwrap();
         let flag = format!("--config={}", file.path().display());
-        let Ok(Invocation::Member { config, .. }) = load([flag.into()], [], "here") else {
+        let Ok(Invocation::Member { config, .. }) =
+            load([flag.into(), "--log-format=json".into()], [], "here")
+        else {
             panic!("no member");
         };
         let loaded = LoadedFile::of(&config).unwrap();
@@ -83,7 +109,12 @@ mod tests {
         ] {
             assert!(warnings(text).ends_with(expected), "{}", warnings(text));
         }
-        for invalid in ["name =", "log_level = 'loud'"] {
+        let overridden = warnings("name = 'a'\nlog_level = 'info'\nlog_format = 'text'");
+        assert!(
+            overridden.ends_with("a flag or variable overrides log_format"),
+            "{overridden}"
+        );
+        for invalid in ["name =", "log_level = 'loud'", "tls_cert = 'without-a-key'"] {
             assert!(warnings(invalid).starts_with("the next start would fail: "));
         }
     }
