@@ -121,9 +121,9 @@ const pollPins = (signal) => poll(signal, "pinned", (json) => {
   state.pins = json?.pinned ?? state.pins;
 });
 
-const pollIdleNames = (signal) => poll(signal, "idle", (json) => {
+const pollIdleNames = (signal, interval) => poll(signal, "idle", (json) => {
   state.idleNames = json ?? state.idleNames;
-});
+}, () => ({}), interval);
 
 const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
   state.gaps = json?.gaps ?? state.gaps;
@@ -199,7 +199,7 @@ const routes = {
       pollNodes(signal);
       pollPendingNsqds(signal);
       pollChannels(signal);
-      pollIdleNames(signal);
+      pollIdleNames(signal, CHANNELS_POLL_INTERVAL_MS);
       return views.topics;
     }
     state.topicName = topicName;
