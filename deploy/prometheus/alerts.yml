@@ -66,10 +66,10 @@ groups:
           summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} will lose its quorum if one more member fails"
           runbook: docs/monitoring.md#raftlookupdnofailuretolerance
 
-      # rate() needs two scrapes in its range. The range is shorter than "for", so that one stale lookup does not fire.
+      # rate() needs two scrapes in its range. "for" exceeds the range by a minute, so that a briefer fault does not fire.
       - alert: RaftlookupdReadsDegraded
         expr: sum by (job, namespace, instance) (rate(nsqlookup_reads_total{consistency="degraded"}[150s])) > 0
-        for: 3m
+        for: 3m30s
         labels:
           severity: critical
         annotations:

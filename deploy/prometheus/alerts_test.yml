@@ -555,7 +555,7 @@ tests:
       - eval_time: 4m
         alertname: RaftlookupdReadsDegraded
         exp_alerts: []
-      - eval_time: 6m
+      - eval_time: 7m
         alertname: RaftlookupdReadsDegraded
         exp_alerts:
           - exp_labels:
@@ -567,10 +567,10 @@ tests:
               runbook: docs/monitoring.md#raftlookupdreadsdegraded
 
   - interval: 15s
-    name: A single stale lookup does not fire
+    name: A minute of stale lookups does not fire
     input_series:
       - series: 'nsqlookup_reads_total{job="raftlookupd",instance="a:4161",consistency="degraded"}'
-        values: '0x11 1x28'
+        values: '0x11 1+1x3 4x24'
     promql_expr_test:
       - expr: max_over_time(ALERTS{alertstate="firing",alertname="RaftlookupdReadsDegraded"}[10m])
         eval_time: 10m
