@@ -56,7 +56,8 @@ impl LinkProbe {
     /// The alarm about a peer that this member reaches only because it has cached the addresses of the peer's name.
     fn unresolved_name(&self) -> Option<Alarm> {
         let (mut peers, contacts) = (self.view.other_nodes(), self.view.contacts());
-        peers.retain(|id, _| contacts.get(*id).is_none_or(|it| it.dials.error.is_none()));
+        // A stopped container loses its name, which says nothing about the name servers.
+        peers.retain(|id, _| contacts.get(*id).is_none_or(|it| !it.dials.is_failing()));
         peers.into_values().find_map(|PeerNode { address, .. }| {
             let error = self.resolver.error(&address)?;
             Some(Alarm::NameUnresolved { address, error })
