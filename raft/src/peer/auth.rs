@@ -182,7 +182,7 @@ impl From<HandshakeError> for AuthError {
         match error {
             HandshakeError::Io(error) => AuthError::Io(error),
             // A peer with a secret would authenticate before it begins TLS.
-            HandshakeError::TlsOnOneSide => AuthError::NoSecret(HandshakeError::SecretOnOneSide),
+            HandshakeError::TlsOnOneSide => AuthError::NoSecret(HandshakeError::TlsBeforeSecret),
             other => AuthError::NoSecret(other),
         }
     }

@@ -23,7 +23,7 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
-use show::START_ADVICE;
+use show::{START_ADVICE, client_port_warning};
 use status::{STATUS_HELP, status};
 
 /// Shows the members, their problems, and the size of the registry
@@ -247,6 +247,9 @@ async fn announce(
     address: &str,
 ) -> Result<(WithJson<ChangedMember>, String), CliError> {
     let before = members_before_change(client).await;
+    if let Some(warning) = client_port_warning(&before, address) {
+        print_note(&warning);
+    }
     let response = client.add_member(name, address).await?;
     if had_address(&before, response.body.id, address) {
         print_note(&format!("{name} was already announced with this address"));

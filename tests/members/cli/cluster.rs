@@ -115,6 +115,19 @@ fn members_refuse_a_word_that_could_mean_two_of_them() {
 }
 
 #[test]
+fn a_new_member_with_a_port_for_clients_is_announced_with_a_warning() {
+    for (port, has_warning) in [(4160, true), (4161, true), (4162, false)] {
+        let change = format!("/cluster/add?name=c&address=h%3A{port}");
+        let output = run(&format!("add c h:{port}"), &[], &[&change]).expect_code(0);
+        assert_eq!(
+            output.stderr.contains("a port for clients"),
+            has_warning,
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
 fn a_removal_is_forced_only_on_request() {
     run("remove id=2", &[], &[REMOVE]).expect_code(0);
     run(

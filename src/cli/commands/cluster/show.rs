@@ -16,6 +16,18 @@ use crate::text::escape::escape;
 /// The operator's next step after announcing a member.
 pub(super) const START_ADVICE: &str = "start the new member with an empty data path, and with the same configuration as the other members";
 
+/// Warns of a new peer address with one of nsqlookupd's two ports, unless the members already use that port for peers.
+pub(super) fn client_port_warning(members: &[Member], address: &str) -> Option<String> {
+    let port_of = |address| split_host_port(address).ok().map(|(_, port)| port);
+    let port = port_of(address).filter(|port| ["4160", "4161"].contains(port))?;
+    let is_usual = members
+        .iter()
+        .any(|member| port_of(&member.peer_address) == Some(port));
+    (!is_usual).then(|| {
+        format!("warning: {port} is usually a port for clients, but this must be the port of --peer-address, which is {DEFAULT_PEER_PORT} by default")
+    })
+}
+
 impl Member {
     /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
     /// would miss a member whose disk is full, because it counts only accepted log entries.

@@ -44,6 +44,12 @@ pub(crate) enum HandshakeError {
     /// The other side wants to authenticate with a cluster secret, and this process has none.
     #[error("{}", ConnectionRefusal::SecretOnOneSide)]
     SecretOnOneSide,
+    /// The other side speaks TLS where this process expects it to authenticate with the cluster secret.
+    #[error(
+        "{}. Otherwise, the port for HTTPS and that of --peer-address are mixed up",
+        ConnectionRefusal::SecretOnOneSide
+    )]
+    TlsBeforeSecret,
     /// The other side speaks another version of the protocol.
     #[error(
         "it speaks version {0} of the peer protocol, but this member speaks version {PROTOCOL_VERSION}. {UPGRADE_ADVICE}"
