@@ -120,8 +120,8 @@ fn check_nsqd(
         && survey.needs_second_member(nsqd)
     {
         let problem = format!("is registered only at {member}");
-        let advice = "If this member fails, the nsqd cannot register new topics. Give the nsqd a second \
-                      --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
+        let advice = "If this member fails, the nsqd cannot register new topics. Start any member that is down. \
+                      Otherwise, give the nsqd a second --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
                       its name the --broadcast-address of every member.";
         add("one-member", problem, advice);
     }
