@@ -33,7 +33,7 @@ use crate::auth::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::text::toml_file::{decode, explain_first_code_fence};
+use crate::text::toml_file::{decode, explain_wrapped_secret};
 use reload::{Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
@@ -66,9 +66,7 @@ impl InterfaceSecurity {
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
             let secret = security.watch(files, metrics, |contents, _| {
-                let text = first_file_text(contents)?;
-                let secret = ClusterSecret::parse(text).map(Loaded::new);
-                secret.map_err(|reason| explain_first_code_fence(text).unwrap_or(reason))
+                parse_cluster_secret(first_file_text(contents)?)
             })?;
             security.peers.secret = Some(secret);
         }
@@ -151,6 +149,20 @@ impl InterfaceSecurity {
     pub(crate) fn take_reload_task(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
         let reloadables = std::mem::take(&mut self.reloadables);
         (!reloadables.is_empty()).then(|| reload::reload_loop(reloadables))
+    }
+}
+
+fn parse_cluster_secret(text: &str) -> ParseResult<ClusterSecret> {
+    let mistake = explain_wrapped_secret(text);
+    match ClusterSecret::parse(text) {
+        // A running cluster may have this very line as its secret, so it stays valid.
+        Ok(secret) => Ok(Loaded {
+            warning: mistake.map(|mistake| {
+                format!("the whole line is used as the secret of --cluster-secret-file: {mistake}")
+            }),
+            ..Loaded::new(secret)
+        }),
+        Err(reason) => Err(mistake.unwrap_or(reason)),
     }
 }
 

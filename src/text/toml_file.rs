@@ -30,12 +30,6 @@ pub(crate) fn explain_code_fence(line: &str) -> Option<String> {
     is_fence.then(|| "it is a Markdown code fence, which was copied with the text: remove this line, and the other fence".into())
 }
 
-/// Explains the first code fence in a file that was rejected.
-pub(crate) fn explain_first_code_fence(text: &str) -> Option<String> {
-    let mut lines = text.lines().zip(1..);
-    lines.find_map(|(line, number)| Some(format!("line {number}: {}", explain_code_fence(line)?)))
-}
-
 /// Explains an error of the parser on one line, with the line number and the key.
 pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     let start = error.span().map_or(0, |span| span.start);
@@ -75,18 +69,37 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
 
 /// Explains a line of JSON or YAML, in which other registries take their configuration.
 fn explain_other_format(line: &str) -> Option<String> {
-    let line = line.trim_start();
-    let has_colon = line.split_once(':').is_some_and(|(key, _)| is_key(key));
-    let format = if line.starts_with('{') {
-        "JSON"
-    } else if has_colon || ["---", "- ", "%YAML"].iter().any(|it| line.starts_with(it)) {
-        "YAML"
-    } else {
-        return None;
-    };
+    let format = detect_other_format(line)?;
     Some(format!(
         "it looks like {format}, but TOML is expected: write KEY = VALUE, with = instead of a colon"
     ))
+}
+
+fn detect_other_format(line: &str) -> Option<&'static str> {
+    let line = line.trim_start();
+    let has_colon = line.split_once(':').is_some_and(|(key, _)| is_key(key));
+    let is_yaml = has_colon || ["---", "- ", "%YAML"].iter().any(|it| line.starts_with(it));
+    if line.starts_with('{') {
+        Some("JSON")
+    } else {
+        is_yaml.then_some("YAML")
+    }
+}
+
+/// Explains what surrounds a secret or a token, which must stand alone. Does not quote the text.
+pub(crate) fn explain_wrapped_secret(text: &str) -> Option<String> {
+    text.lines().zip(1..).find_map(|(line, number)| {
+        // A random secret can contain a brace or a colon, but has no quotes and no spaces.
+        let format = detect_other_format(line)
+            .filter(|_| line.trim().contains([' ', '"']) || ["{", "---"].contains(&line.trim()));
+        let reason = explain_code_fence(line).or_else(|| {
+            Some(format!(
+                "it looks like {}, but the value must stand alone",
+                format?
+            ))
+        })?;
+        Some(format!("line {number}: {reason}"))
+    })
 }
 
 /// The number of the line that has this byte.
@@ -368,6 +381,26 @@ mod tests {
                 format,
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn only_a_secret_that_is_wrapped_is_explained() {
+        for (text, expected) in [
+            ("{\"secret\":\"s3\"}", "JSON"),
+            ("{\n  \"secret\": \"s3\"\n}", "JSON"),
+            ("secret: s3", "YAML"),
+            ("---\ns3", "YAML"),
+            ("```s3```", "code fence"),
+        ] {
+            let reason = explain_wrapped_secret(text).unwrap();
+            assert!(
+                reason.contains(expected) && !reason.contains("s3"),
+                "{reason}"
+            );
+        }
+        for secret in ["s3", "{s3", "a:s3", "---s3", "two words\nmore words"] {
+            assert_eq!(explain_wrapped_secret(secret), None);
         }
     }
 

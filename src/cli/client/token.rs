@@ -17,7 +17,7 @@ use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::http_client::Authorization;
-use crate::text::toml_file::explain_first_code_fence;
+use crate::text::toml_file::explain_wrapped_secret;
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
@@ -42,7 +42,7 @@ impl Token {
         let header = match (file, variable, path_in(TOKEN_FILE_VAR).as_deref()) {
             (Some(file), _, _) | (None, None, Some(file)) => read_header(file)?,
             (None, Some(token), _) => {
-                bearer_header(&token).ok_or_else(|| invalid_token(TOKEN_VAR))?
+                bearer_header(&token).ok_or_else(|| invalid_token(TOKEN_VAR, &token))?
             }
             (None, None, None) => return Ok(None),
         };
@@ -106,14 +106,15 @@ fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
         ))
     })?;
     let text = String::from_utf8_lossy(&token);
-    bearer_header(&text).ok_or_else(|| match explain_first_code_fence(&text) {
-        Some(reason) => CliError::other(format!("{}, {reason}", file.display())),
-        None => invalid_token(file.display()),
-    })
+    bearer_header(&text).ok_or_else(|| invalid_token(file.display(), &text))
 }
 
-fn invalid_token(source: impl std::fmt::Display) -> CliError {
-    CliError::other(format!("{source} must contain one line with a token"))
+fn invalid_token(source: impl std::fmt::Display, text: &str) -> CliError {
+    let mistake = explain_wrapped_secret(text).map(|mistake| format!("; {mistake}"));
+    CliError::other(format!(
+        "{source} must contain one line with a token{}",
+        mistake.unwrap_or_default()
+    ))
 }
 
 fn bearer_header(token: &str) -> Option<HeaderValue> {

@@ -116,6 +116,10 @@ fn a_secret_in_a_code_fence_is_refused_without_quoting_it() {
         .check("")
         .expect_stderr(1, "line 1: it is a Markdown code fence");
     assert!(!output.stderr.contains("s3cret"), "{output:?}");
+    files.write("secret", &format!("secret: {secret}"));
+    files
+        .check("")
+        .expect_stderr(0, "the whole line is used as the secret");
 }
 
 #[test]
