@@ -21,6 +21,7 @@ pub struct ImitatedNsqd {
     pub http_port: u16,
     state: Arc<Mutex<State>>,
     _listener: TcpListener,
+    _server: mock_http::Server,
 }
 
 #[derive(Default)]
@@ -59,13 +60,13 @@ impl ImitatedNsqd {
         let address = listener.local_addr().unwrap();
         let state = Arc::new(Mutex::new(State::default()));
         let shared = state.clone();
-        let http_port = mock_http::serve_with_headers(move |method, target, headers| {
+        let server = mock_http::Server::start(move |method, target, headers| {
             let mut state = shared.lock();
             state.has_seen_token |= headers.iter().any(|header| header.contains("Bearer"));
             state.headers = headers.to_vec();
             state.respond(method, target, address.port())
         });
-        let (address, http_port) = twin.map_or((address, http_port), |twin| {
+        let (address, http_port) = twin.map_or((address, server.port), |twin| {
             (twin.address.parse().unwrap(), twin.http_port)
         });
         state.lock().session = Some(FakeNsqd::announce(member_port, address.port(), http_port));
@@ -79,6 +80,7 @@ impl ImitatedNsqd {
             http_port,
             state,
             _listener: listener,
+            _server: server,
         }
     }
 

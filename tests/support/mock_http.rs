@@ -1,13 +1,15 @@
 //! Runs an HTTP server with responses defined by the test.
 
 use std::io::{BufRead, BufReader, Write};
+use std::mem::ManuallyDrop;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maps a method, a target and the header lines to a status and a body. With status 0, the connection closes instead.
 pub type Handler = dyn Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync;
 
-/// Starts a server that runs until the test ends, and returns its port.
+/// Starts a server that runs until the process ends, and returns its port.
 pub fn serve(handler: impl Fn(&str, &str) -> (u16, String) + Send + Sync + 'static) -> u16 {
     serve_with_headers(move |method, target, _| handler(method, target))
 }
@@ -16,17 +18,46 @@ pub fn serve(handler: impl Fn(&str, &str) -> (u16, String) + Send + Sync + 'stat
 pub fn serve_with_headers(
     handler: impl Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync + 'static,
 ) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let handler: Arc<Handler> = Arc::new(handler);
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let handler = Arc::clone(&handler);
-            // Clients may disconnect at any time.
-            std::thread::spawn(move || handle_connection(&stream.ok()?, &*handler).ok());
-        }
-    });
-    port
+    ManuallyDrop::new(Server::start(handler)).port
+}
+
+/// A server that stops when it is dropped. Tests that start many need this, or the process runs out of files.
+pub struct Server {
+    pub port: u16,
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl Server {
+    pub fn start(
+        handler: impl Fn(&str, &str, &[String]) -> (u16, String) + Send + Sync + 'static,
+    ) -> Server {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = Server {
+            port: listener.local_addr().unwrap().port(),
+            is_stopped: Arc::default(),
+        };
+        let (handler, is_stopped): (Arc<Handler>, _) =
+            (Arc::new(handler), server.is_stopped.clone());
+        std::thread::spawn(move || {
+            for stream in listener
+                .incoming()
+                .take_while(|_| !is_stopped.load(Ordering::SeqCst))
+            {
+                let handler = Arc::clone(&handler);
+                // Clients may disconnect at any time.
+                std::thread::spawn(move || handle_connection(&stream.ok()?, &*handler).ok());
+            }
+        });
+        server
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+        // This wakes the thread, which waits for a connection.
+        let _ = TcpStream::connect(("127.0.0.1", self.port));
+    }
 }
 
 fn handle_connection(stream: &TcpStream, handler: &Handler) -> std::io::Result<()> {

@@ -285,7 +285,7 @@ impl Scenario {
     fn run(&self, args: &str, outage_after: Option<u64>) -> CommandOutput {
         let port = self.member.http_port;
         let count = AtomicU64::new(0);
-        let proxy = mock_http::serve(move |method, target| {
+        let proxy = mock_http::Server::start(move |method, target, _| {
             let needs_quorum = method == "POST" || target.contains("linearizable");
             if needs_quorum
                 && outage_after.is_some_and(|limit| count.fetch_add(1, Ordering::Relaxed) >= limit)
@@ -295,7 +295,7 @@ impl Scenario {
             let response = http::request_with_long_timeout(port, method, target).unwrap();
             (response.status, response.body)
         });
-        run_cli(&[proxy], &args.split(' ').collect::<Vec<_>>())
+        run_cli(&[proxy.port], &args.split(' ').collect::<Vec<_>>())
     }
 
     fn registry(&self) -> [String; 3] {
