@@ -162,8 +162,8 @@ impl BroadcastCheck {
             tracing::warn!(
                 address = self.address,
                 "nsqds have registered new topics, but none has asked this member for their channels, which can therefore \
-                 miss messages. Either the nsqds cannot reach this address, which --broadcast-address sets, or they created \
-                 the topics before they had connected to all their lookupds"
+                 miss messages. Either the nsqds created the topics before they had connected to all their lookupds, or they \
+                 cannot reach this address, in which case you must set --broadcast-address"
             );
         }
     }
