@@ -29,7 +29,7 @@ spec:
       containers:
         - name: apply
           # Use the image of the members. `images` in kustomization.yaml does not apply to this file.
-          image: raftlookupd:0.11.0
+          image: raftlookupd:0.12.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
             # If an overlay renames this Service, enter the new name here, or add this file to the overlay's resources.
