@@ -1,10 +1,12 @@
-# When namePrefix or nameSuffix renames a Service, kustomize also updates the environment variables whose whole value is
-# that Service's name. It cannot update a name inside a longer string, so the arguments and probes use these variables.
+# When namePrefix or nameSuffix renames a Service, kustomize also updates these annotations, from which the pods learn the
+# names. kustomize applies this file to the whole build, so it must name no field that other applications use.
 nameReference:
   - kind: Service
     version: v1
     fieldSpecs:
       - kind: StatefulSet
-        path: spec/template/spec/containers/env/value
+        path: spec/template/metadata/annotations/raftlookupd-set-name
+      - kind: StatefulSet
+        path: spec/template/metadata/annotations/raftlookupd-http-service
       - kind: Job
-        path: spec/template/spec/containers/env/value
+        path: spec/template/metadata/annotations/raftlookupd-http-service

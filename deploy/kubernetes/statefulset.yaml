@@ -17,6 +17,10 @@ spec:
       labels:
         app.kubernetes.io/name: raftlookupd
         app.kubernetes.io/component: member
+      # kustomize renames these values with the Services. The StatefulSet has the name of its headless Service.
+      annotations:
+        raftlookupd-set-name: raftlookupd
+        raftlookupd-http-service: raftlookupd-http
     spec:
       # The longest time that the preStop hook waits for another member.
       terminationGracePeriodSeconds: 600
@@ -64,11 +68,14 @@ spec:
             # Recommended: see docs/repairs.md.
             #- name: RAFTLOOKUPD_REPAIR_CHANNELS
             #  value: "on"
-            # The StatefulSet and its headless Service share this name. kustomize renames these two values with the Services.
             - name: SET_NAME
-              value: raftlookupd
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['raftlookupd-set-name']
             - name: HTTP_SERVICE
-              value: raftlookupd-http
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['raftlookupd-http-service']
             - name: POD_NAME
               valueFrom:
                 fieldRef:

@@ -18,6 +18,10 @@ metadata:
   name: topics
 spec:
   template:
+    metadata:
+      annotations:
+        # If an overlay renames this Service, enter the new name here, or add this file to the overlay's resources.
+        raftlookupd-http-service: raftlookupd-http
     spec:
       restartPolicy: OnFailure
       securityContext:
@@ -32,9 +36,10 @@ spec:
           image: raftlookupd:0.12.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
-            # If an overlay renames this Service, enter the new name here, or add this file to the overlay's resources.
             - name: HTTP_SERVICE
-              value: raftlookupd-http
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['raftlookupd-http-service']
             - name: RAFTLOOKUPD_ENDPOINTS
               value: $(HTTP_SERVICE):4161
           securityContext:

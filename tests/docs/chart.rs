@@ -53,32 +53,6 @@ fn chart_and_manifests_have_the_same_quorum_checks() {
     );
 }
 
-#[test]
-fn pods_use_the_names_that_an_overlay_gives_to_the_services() {
-    if Command::new("kubectl").arg("--help").output().is_err() {
-        raftlookupd_test_kit::skip::skip("install kubectl");
-        return;
-    }
-    for (prefix, suffix) in [("", ""), ("live-", ""), ("", "-eu"), ("live-", "-eu")] {
-        let objects = render_overlay(prefix, suffix);
-        let set = format!("{prefix}raftlookupd{suffix}");
-        let http = format!("{prefix}raftlookupd-http{suffix}");
-        let peers = [0, 1, 2].map(|n| format!("{set}-{n}={set}-{n}.{set}.nsq.svc:4162"));
-        for expected in [
-            format!("\n  name: {set}\n"),
-            format!("\n  name: {http}\n"),
-            format!("serviceName: {set}\n"),
-            format!("--broadcast-address=$(POD_NAME).{set}.nsq.svc\n"),
-            format!("--initial-cluster={}\n", peers.join(",")),
-            // These are the startup probe and the Job that declares topics.
-            format!("service={http}:4161\n"),
-            format!("value: {http}:4161\n"),
-        ] {
-            assert!(objects.contains(&expected), "{expected}\n{objects}");
-        }
-    }
-}
-
 /// `helm upgrade --reuse-values` lacks the values that the installed chart did not have.
 #[test]
 fn quorum_checks_are_on_unless_turned_off() {
@@ -251,41 +225,6 @@ fn disabling_the_members_fails_an_installation_but_no_upgrade() {
     assert!(error.contains("nsqlookupd.enabled is false"), "{refused:?}");
     let upgraded = render("--is-upgrade --set=nsqlookupd.enabled=false");
     assert_eq!(upgraded, render(""));
-}
-
-/// Renders the manifests and the topics' Job under other names, and expands the variables that name Services.
-fn render_overlay(prefix: &str, suffix: &str) -> String {
-    let overlay = tempfile::tempdir().unwrap();
-    let base = repo_root().join("deploy/kubernetes");
-    // kustomize refuses an absolute path to a base.
-    std::os::unix::fs::symlink(&base, overlay.path().join("base")).unwrap();
-    std::fs::copy(base.join("topics.yaml"), overlay.path().join("topics.yaml")).unwrap();
-    let settings = serde_json::json!({
-        "resources": ["base", "topics.yaml"],
-        "namespace": "nsq",
-        "namePrefix": prefix,
-        "nameSuffix": suffix,
-    });
-    let file = overlay.path().join("kustomization.yaml");
-    std::fs::write(file, settings.to_string()).unwrap();
-    let mut kubectl = Command::new("kubectl");
-    let output = kubectl.arg("kustomize").arg(overlay.path()).output();
-    let output = output.unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let text = String::from_utf8(output.stdout).unwrap();
-    text.split("\n---").map(expand_variables).collect()
-}
-
-fn expand_variables(object: &str) -> String {
-    let mut expanded = object.replace("$(POD_NAMESPACE)", "nsq");
-    for name in ["SET_NAME", "HTTP_SERVICE"] {
-        if let Some((_, rest)) = object.split_once(&format!("- name: {name}\n")) {
-            let value = rest.split_whitespace().nth(1).unwrap();
-            expanded = expanded.replace(&format!("$({name})"), value);
-            expanded = expanded.replace(&format!("${{{name}}}"), value);
-        }
-    }
-    expanded
 }
 
 fn has_helm() -> bool {

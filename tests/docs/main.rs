@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod chart;
+mod kustomize;
 mod links;
 mod markdown;
 mod names;
