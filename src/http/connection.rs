@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderValue, Request};
+use axum::http::{HeaderValue, Request, Version};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::{HttpService, service_fn};
@@ -79,6 +79,7 @@ pub(super) async fn serve(
         let in_progress = activity.begin_request();
         let lengths = service_lengths.clone();
         let has_large_head = lengths.head() > MAX_KEEP_ALIVE_HEAD_BYTES;
+        let client_closes = asks_to_close(&request);
         let request = request.map(|body| lengths.track(body));
         let response = interface.clone().handle_request(request, client.clone());
         async move {
@@ -86,9 +87,14 @@ pub(super) async fn serve(
             // After a body that was not read, the start of the next request is unknown.
             let is_out_of_step = !lengths.is_body_read();
             // Closing the connection later, to make room, could cross the client's next request. Not all clients repeat it.
-            if has_large_head || is_out_of_step || activity.permit.is_near_limit() {
+            let member_closes = has_large_head || is_out_of_step || activity.permit.is_near_limit();
+            if member_closes {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
+            }
+            // A stream, such as a watch, can go on for hours.
+            if (member_closes || client_closes) && response.size_hint().exact().is_some() {
+                activity.permit.mark_closing();
             }
             Ok::<_, Infallible>(response.map(|body| in_progress.until_end_of(body)))
         }
@@ -130,6 +136,13 @@ pub(super) async fn serve(
     };
     if let Some(Err(error)) = ended {
         log_connection_error(remote, &error, &metrics);
+    }
+}
+
+fn asks_to_close<B>(request: &Request<B>) -> bool {
+    match request.headers().get(CONNECTION) {
+        Some(value) => value.as_bytes().eq_ignore_ascii_case(b"close"),
+        None => request.version() == Version::HTTP_10,
     }
 }
 

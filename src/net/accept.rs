@@ -48,20 +48,13 @@ impl ConnectionPermit {
     /// Records that only a part of a request's head has arrived.
     pub(crate) fn mark_incomplete_head(&self) {
         if let Some(slot) = &self.slot {
-            slot.is_busy.store(false, Ordering::Relaxed);
-            slot.limiter.fair_share.lock().mark_incomplete_head(
-                slot.client,
-                slot.connection_id,
-                Instant::now(),
-            );
+            slot.mark_incomplete_head();
         }
     }
 
     /// Whether the connection would soon have to make room if it stayed open.
     pub(crate) fn is_near_limit(&self) -> bool {
-        self.slot
-            .as_ref()
-            .is_some_and(|slot| slot.limiter.fair_share.lock().is_near_limit(slot.client))
+        self.slot.as_ref().is_some_and(Slot::is_near_limit)
     }
 
     /// Records that a request is being served. Connections without a request are evicted first.
@@ -75,6 +68,13 @@ impl ConnectionPermit {
     pub(crate) fn mark_idle(&self) {
         if let Some(slot) = &self.slot {
             slot.mark_idle();
+        }
+    }
+
+    /// Records that the connection ends with the response that is about to be sent.
+    pub(crate) fn mark_closing(&self) {
+        if let Some(slot) = &self.slot {
+            slot.mark_closing();
         }
     }
 
@@ -546,6 +546,21 @@ impl Slot {
                 .mark_idle(self.client, self.connection_id);
             self.limiter.freed.notify_one();
         }
+    }
+
+    fn mark_incomplete_head(&self) {
+        self.is_busy.store(false, Ordering::Relaxed);
+        let mut fair_share = self.limiter.fair_share.lock();
+        fair_share.mark_incomplete_head(self.client, self.connection_id, Instant::now());
+    }
+
+    fn mark_closing(&self) {
+        let mut fair_share = self.limiter.fair_share.lock();
+        fair_share.mark_closing(self.client, self.connection_id);
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.limiter.fair_share.lock().is_near_limit()
     }
 
     fn is_busy(&self) -> bool {

@@ -10,6 +10,10 @@
 //! 3. A newer unused connection of a client that has more connections. Otherwise, a client that keeps reconnecting could
 //!    evict all other connections before their first request.
 //! 4. A connection of the client that has the most. So however many connections some clients open, others are served.
+//!
+//! The limit per client costs a client that keeps to it no request. Such a client reconnects as soon as it has the last
+//! response of a *closing* connection, which is before the member sees the close. So those connections do not count,
+//! up to as many as the limit itself.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -31,6 +35,8 @@ pub(super) struct FairShare<T> {
     unused: ConnectionsByClient<(Instant, T)>,
     used: ConnectionsByClient<T>,
     idle: IdleConnections,
+    /// The used connections that end with their current response.
+    closing: ConnectionsByClient<()>,
     /// Open connections, including evicted ones that have not ended yet.
     open: usize,
     evicted: usize,
@@ -79,6 +85,7 @@ impl<T> FairShare<T> {
             unused: ConnectionsByClient::new(),
             used: ConnectionsByClient::new(),
             idle: IdleConnections::default(),
+            closing: ConnectionsByClient::new(),
             open: 0,
             evicted: 0,
             next_id: 0,
@@ -113,7 +120,9 @@ impl<T> FairShare<T> {
         now: Instant,
     ) -> AdmitDecision<T> {
         let own = self.usage_of(client);
-        if own.connections >= self.max_per_client {
+        // The excuse is bounded, because a client can put off the close by not reading.
+        let closing = self.closing.count(client).min(self.max_per_client);
+        if own.connections.saturating_sub(closing) >= self.max_per_client {
             let longest = self.idle.longest_of(self.used.ids(client));
             return self
                 .close_idle(longest)
@@ -252,21 +261,25 @@ impl<T> FairShare<T> {
         }
     }
 
+    /// Records that the response which is about to be sent is the connection's last.
+    pub(super) fn mark_closing(&mut self, client: IpAddr, connection_id: u64) {
+        self.closing.insert(client, connection_id, ());
+    }
+
     /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, client: IpAddr, connection_id: u64) {
         self.open = self.open.saturating_sub(1);
         self.idle.remove(connection_id);
+        self.closing.remove(client, connection_id);
         let was_unused = self.unused.remove(client, connection_id).is_some();
         if !was_unused && self.used.remove(client, connection_id).is_none() {
             self.evicted = self.evicted.saturating_sub(1);
         }
     }
 
-    /// Whether more than three quarters of the port's slots, or of the client's own, are taken.
-    pub(super) fn is_near_limit(&self, client: IpAddr) -> bool {
-        let is_near = |count: usize, limit: usize| count > limit - limit.div_ceil(4);
-        is_near(self.open, self.max_connections)
-            || is_near(self.usage_of(client).connections, self.max_per_client)
+    /// Whether more than three quarters of the port's slots are taken.
+    pub(super) fn is_near_limit(&self) -> bool {
+        self.open > self.max_connections - self.max_connections.div_ceil(4)
     }
 
     fn usage_of(&self, client: IpAddr) -> ClientUsage {
@@ -415,6 +428,8 @@ fn rank_of<T>(client: IpAddr, connections: &BTreeMap<u64, T>) -> Option<Rank> {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_test_kit::random::Random;
+
     use super::*;
 
     fn ip(last: u8) -> IpAddr {
@@ -527,13 +542,63 @@ mod tests {
     }
 
     #[test]
-    fn the_last_quarter_of_either_limit_is_near_it() {
+    fn only_the_last_quarter_of_the_port_is_near_the_limit() {
         let (mut fair_share, now) = (FairShare::new(8, 4), Instant::now());
         let is_near = [1, 1, 1, 1, 2, 2, 3].map(|client| {
             fair_share.add(ip(client), (), now);
-            fair_share.is_near_limit(ip(client))
+            fair_share.is_near_limit()
         });
-        assert_eq!(is_near, [false, false, false, true, false, false, true]);
+        assert_eq!(is_near, [false, false, false, false, false, false, true]);
+    }
+
+    #[test]
+    fn a_client_within_its_limit_loses_no_request() {
+        for seed in 0..200 {
+            let (mut random, now) = (Random::new(seed, 0), Instant::now());
+            let limit = 1 + random.index(8);
+            let mut fair_share = FairShare::new(100, limit);
+            // The other clients may bring the port near its limit, but do not fill it.
+            for other in 0..random.between(60, 84) {
+                fair_share.add(ip(100 + other as u8), (), now);
+            }
+            let (mut pool, mut lingering) = (vec![None; limit], Vec::new());
+            for _ in 0..100 {
+                let connection = &mut pool[random.index(limit)];
+                let id =
+                    *connection.get_or_insert_with(|| match fair_share.admit(ip(1), (), now) {
+                        AdmitDecision::Admitted(id) => id,
+                        loss => panic!("seed {seed}: {loss:?}"),
+                    });
+                fair_share.mark_used(ip(1), id);
+                let asks_to_close = random.percent_chance(10);
+                if asks_to_close || fair_share.is_near_limit() {
+                    fair_share.mark_closing(ip(1), id);
+                    lingering.extend(connection.take());
+                }
+                fair_share.mark_idle(ip(1), id);
+                // The member sees the closes late, and in any order.
+                if lingering.len() > random.index(limit + 1) {
+                    fair_share.remove(ip(1), lingering.swap_remove(random.index(lingering.len())));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn closing_connections_at_most_double_the_limit_of_a_client_and_only_while_they_last() {
+        let (mut fair_share, now) = (FairShare::new(10, 1), Instant::now());
+        for id in 0..2 {
+            assert_eq!(
+                fair_share.admit(ip(1), (), now),
+                AdmitDecision::Admitted(id)
+            );
+            fair_share.mark_used(ip(1), id);
+            fair_share.mark_closing(ip(1), id);
+        }
+        assert_eq!(fair_share.admit(ip(1), (), now), refuse(1, 2));
+        (0..2).for_each(|id| fair_share.remove(ip(1), id));
+        fair_share.add(ip(1), (), now);
+        assert_eq!(fair_share.admit(ip(1), (), now), refuse(1, 1));
     }
 
     #[test]

@@ -268,3 +268,27 @@ fn garbage_on_any_port_does_no_harm() {
     let _nsqd = member.register_nsqd("h1", "orders", "");
     assert!(cluster.members[0].is_running());
 }
+
+#[test]
+fn a_connection_that_has_had_its_last_response_costs_its_client_no_other() {
+    let member = Member::start_single(&["--max-connections-per-client=8"]);
+    let connect = || TcpStream::connect(("127.0.0.1", member.http_port)).unwrap();
+    let ping = |mut stream: &TcpStream, connection: &str| {
+        let request = format!("GET /ping HTTP/1.1\r\nHost: a\r\nConnection: {connection}\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let (mut response, mut byte) = (Vec::new(), [0]);
+        while !response.ends_with(b"\r\n\r\nOK") {
+            stream.read_exact(&mut byte).unwrap();
+            response.extend(byte);
+        }
+    };
+    let pool = [(); 7].map(|()| connect());
+    pool.iter().for_each(|stream| ping(stream, "keep-alive"));
+    // These stay open, as if the member had not seen their close yet.
+    let _closed = [(); 3].map(|()| {
+        let stream = connect();
+        ping(&stream, "close");
+        stream
+    });
+    pool.iter().for_each(|stream| ping(stream, "keep-alive"));
+}
