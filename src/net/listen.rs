@@ -2,26 +2,15 @@
 
 use std::io::{Error as IoError, ErrorKind, Result as IoResult};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+use raftlookupd_raft::set_incoming_options;
+use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::error::{Error, Result};
 use crate::net::address::split_host_port;
 
 /// Large, because all nsqds reconnect at once after a restart. The system caps it at its own limit.
 const BACKLOG: i32 = 4096;
-
-/// Detects the machine of a silent client as dead within a minute.
-const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(30))
-    .with_interval(Duration::from_secs(10))
-    .with_retries(3);
-
-/// Detects a dead machine while sent data is unacknowledged. Linux sends no keep-alives then, and would give up only
-/// after a quarter of an hour.
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const WILDCARD_HOSTS: [&str; 3] = ["", "0.0.0.0", "::"];
 
@@ -100,21 +89,12 @@ fn bind_address(address: SocketAddr) -> IoResult<TcpListener> {
     if domain == Domain::IPV6 {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
-    if let Err(error) = set_connection_options(&socket) {
-        tracing::debug!(%error, "cannot set the options of connections");
-    }
+    // On Linux, HTTP's many connections inherit the options, which saves six system calls for each.
+    set_incoming_options(&socket);
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
-}
-
-/// Accepted sockets inherit these options from their listener, which saves six system calls for each.
-fn set_connection_options(listener: &Socket) -> IoResult<()> {
-    listener.set_tcp_nodelay(true)?;
-    #[cfg(target_os = "linux")]
-    listener.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    listener.set_tcp_keepalive(&TCP_KEEPALIVE)
 }
 
 fn is_unrelated_to_ipv6(error: &IoError) -> bool {
@@ -140,20 +120,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepted_sockets_have_keepalive_and_user_timeout() {
-        let listener = bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(false).unwrap();
-        let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let socket = Socket::from(listener.accept().unwrap().0);
+    fn a_listener_has_the_options_that_its_connections_inherit() {
+        let socket = Socket::from(bind("127.0.0.1:0").unwrap());
         assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
-        #[cfg(target_os = "linux")]
-        {
-            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-            assert_eq!(
-                socket.tcp_keepalive_time().unwrap(),
-                Duration::from_secs(30)
-            );
-        }
     }
 
     #[test]

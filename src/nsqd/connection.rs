@@ -590,6 +590,7 @@ pub(crate) async fn accept_nsqds(
     let slots = state.limiter.clone();
     let stopping = stop.clone();
     accept_loop("TCP", listener, &slots, stop, |stream, remote, permit| {
+        raftlookupd_raft::set_incoming_options(&stream);
         // A child token has its own lock, so connections do not contend when they poll it.
         let (state, stop) = (state.clone(), stopping.child_token());
         tokio::spawn(serve(stream, remote, state, permit, stop));

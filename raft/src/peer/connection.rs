@@ -31,6 +31,7 @@ use crate::peer::identity::handshake::{
     LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
 use crate::peer::message::{ConnectionClass, Release, Response};
+use crate::socket_options::set_incoming_options;
 use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
 
 pub(crate) use resolver::Resolver;
@@ -133,9 +134,7 @@ impl Listener for TcpListener {
     fn accept(&self) -> AcceptFuture<'_> {
         Box::pin(async {
             let (stream, remote) = TcpListener::accept(self).await?;
-            if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%remote, %error, "could not set TCP_NODELAY");
-            }
+            set_incoming_options(&stream);
             Ok((Box::new(stream) as Box<dyn Stream>, remote))
         })
     }
