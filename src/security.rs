@@ -148,7 +148,7 @@ impl InterfaceSecurity {
     /// Returns the task that reloads changed files; `None` if there are no files.
     pub(crate) fn take_reload_task(&mut self) -> Option<impl Future<Output = ()> + Send + 'static> {
         let reloadables = std::mem::take(&mut self.reloadables);
-        (!reloadables.is_empty()).then(|| reload::reload_loop(reloadables))
+        (!reloadables.is_empty()).then(|| reload::reload_all(reloadables))
     }
 }
 

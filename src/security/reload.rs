@@ -1,9 +1,11 @@
 //! Holds a value that is parsed from files, and reloads it when they change.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use raftlookupd_raft::UnusableFiles;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -83,8 +85,12 @@ impl<T: Send + Sync> Reloadable<T> {
                 reason,
             }
         };
-        let contents = read_files(&files).map_err(|(index, reason)| file_error(index, reason))?;
+        let contents = read_files(&files, user_file::read)
+            .map_err(|(index, reason)| file_error(index, reason))?;
         let loaded = parse(&contents, None).map_err(|reason| file_error(0, reason))?;
+        for (flag, file) in &files {
+            user_file::log_if_read_once(flag, file);
+        }
         let (expiries, warning) = (loaded.expiries, loaded.warning);
         let reloadable = Reloadable {
             files,
@@ -142,7 +148,7 @@ impl<T: Send + Sync> Reloadable<T> {
 
 impl<T: Send + Sync> Reload for Reloadable<T> {
     fn reload_if_changed(&mut self, is_forced: bool) {
-        let contents = read_files(&self.files);
+        let contents = read_files(&self.files, user_file::read_again);
         let found = contents.as_deref().map(fingerprints).unwrap_or_default();
         let is_stable = std::mem::replace(&mut self.polled, found.clone()) == found;
         if !(is_stable || is_forced) || (found == self.used && self.refusal.is_none()) {
@@ -176,8 +182,13 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
     }
 }
 
-/// Polls all files for changes. SIGHUP forces a reload.
-pub(super) async fn reload_loop(mut reloadables: Vec<Box<dyn Reload>>) {
+/// Keeps all values up to date. Each has its own loop, so that a file whose read hangs delays no other value.
+pub(super) async fn reload_all(reloadables: Vec<Box<dyn Reload>>) {
+    join_all(reloadables.into_iter().map(reload_loop)).await;
+}
+
+/// Polls a value's files for changes. SIGHUP forces a reload.
+async fn reload_loop(mut reloadable: Box<dyn Reload>) {
     let mut hangup = signal(SignalKind::hangup()).ok();
     loop {
         let sighup = async {
@@ -192,23 +203,23 @@ pub(super) async fn reload_loop(mut reloadables: Vec<Box<dyn Reload>>) {
         };
         // A network file system may block.
         let checked = tokio::task::spawn_blocking(move || {
-            reloadables
-                .iter_mut()
-                .for_each(|reloadables| reloadables.reload_if_changed(is_forced));
-            reloadables
+            reloadable.reload_if_changed(is_forced);
+            reloadable
         });
         match checked.await {
-            Ok(again) => reloadables = again,
+            Ok(again) => reloadable = again,
             // The runtime is shutting down.
             Err(_) => return,
         }
     }
 }
 
-fn read_files(files: &[FlaggedFile]) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
+fn read_files(
+    files: &[FlaggedFile],
+    read: fn(&Path) -> io::Result<Vec<u8>>,
+) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
     let contents = files.iter().enumerate().map(|(index, (_, file))| {
-        let read = user_file::read(file);
-        read.map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
+        read(file).map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
     });
     contents.collect()
 }
@@ -222,6 +233,8 @@ fn fingerprints(contents: &[Vec<u8>]) -> Fingerprints {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
@@ -235,7 +248,7 @@ mod tests {
         })
     }
 
-    fn load_number(file: &std::path::Path) -> Result<Reloadable<i32>> {
+    fn load_number(file: &Path) -> Result<Reloadable<i32>> {
         let (metrics, unusable) = (Arc::new(Metrics::new()), UnusableFiles::default());
         let files = vec![("tls-cert", file.into())];
         Reloadable::load(files, &metrics, &unusable, parse_number)
@@ -312,5 +325,55 @@ mod tests {
         assert!(load().ends_with("--tls-cert: no number"), "{}", load());
         std::fs::write(&file, vec![b'1'; 2 << 20]).unwrap();
         assert!(load().ends_with("the limit of 1 MiB"), "{}", load());
+    }
+
+    #[test]
+    fn a_pipe_keeps_its_content_while_the_file_beside_it_is_reloaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let [pipe, file] = ["pipe", "file"].map(|name| dir.path().join(name));
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"a").unwrap();
+        drop(writer);
+        std::os::unix::fs::symlink(format!("/dev/fd/{}", reader.as_raw_fd()), &pipe).unwrap();
+        std::fs::write(&file, "1").unwrap();
+        let files = vec![
+            ("cert", pipe.clone()),
+            ("key", pipe.clone()),
+            ("ca", file.clone()),
+        ];
+        let concat = |contents: &[Vec<u8>], _: Option<&Vec<u8>>| Ok(Loaded::new(contents.concat()));
+        let (metrics, unusable) = (Arc::new(Metrics::new()), UnusableFiles::default());
+        let mut reloadable = Reloadable::load(files, &metrics, &unusable, concat).unwrap();
+        std::fs::write(&file, "2").unwrap();
+        reloadable.reload_if_changed(true);
+        assert_eq!(*reloadable.subscribe().borrow(), b"aa2");
+
+        std::fs::rename(pipe, file).unwrap();
+        reloadable.reload_if_changed(true);
+        let (_, reason) = reloadable.refusal.unwrap();
+        assert!(reason.ends_with("no longer a regular file"), "{reason}");
+    }
+
+    #[tokio::test]
+    async fn a_read_that_hangs_delays_no_other_value() {
+        struct Hanging(std::sync::mpsc::Receiver<()>);
+        impl Reload for Hanging {
+            fn reload_if_changed(&mut self, _: bool) {
+                let _ = self.0.recv();
+            }
+        }
+        let (_release, hanging) = std::sync::mpsc::channel();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "1").unwrap();
+        let reloadable = load_number(file.path()).unwrap();
+        let mut value = reloadable.subscribe();
+        std::fs::write(&file, "2").unwrap();
+        tokio::spawn(reload_all(vec![
+            Box::new(Hanging(hanging)),
+            Box::new(reloadable),
+        ]));
+        let changed = tokio::time::timeout(60 * RELOAD_POLL_INTERVAL, value.changed());
+        changed.await.unwrap().unwrap();
+        assert_eq!(*value.borrow(), 2);
     }
 }

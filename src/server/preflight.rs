@@ -18,6 +18,7 @@ use crate::net::listen;
 use crate::security::InterfaceSecurity;
 use crate::security::expiry::{expiry_setting, expiry_warnings};
 use crate::text::durations::unix_millis;
+use crate::text::user_file;
 use crate::version;
 
 /// A member waits until the names of its peers exist, but a check has to end.
@@ -30,6 +31,9 @@ pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics
     tracing::info!("{}", version::raftlookupd_line());
     if config.repair_allow.is_some() && !config.repair_channels {
         tracing::warn!("--repair-allow has no effect without --repair-channels=on");
+    }
+    if let Some(file) = config.file() {
+        user_file::log_if_read_once("config", file.as_ref());
     }
     let metrics = Arc::new(Metrics::new());
     let security = InterfaceSecurity::load(config, &metrics)?;

@@ -3,9 +3,12 @@
 //! A file above its limit is refused as a whole. Using only its beginning could change its meaning, and a wrong path,
 //! such as that of a log or a device, could exhaust the memory.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -13,9 +16,41 @@ const MIB: u64 = 1024 * 1024;
 /// 250 KiB.
 const MAX_SETTINGS_MIB: u64 = 1;
 
-/// Reads a file with settings or credentials.
+/// The contents of pipes and devices, at most one for each flag. A second read would find nothing, or would wait for a
+/// writer for ever.
+static READ_ONCE: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
+/// Reads a file with settings or credentials. What is not a regular file keeps the content of its first read.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    read_up_to(File::open(path)?, MAX_SETTINGS_MIB)
+    if let Some(content) = READ_ONCE.lock().get(path) {
+        return Ok(content.clone());
+    }
+    let file = File::open(path)?;
+    let content = read_up_to(&file, MAX_SETTINGS_MIB)?;
+    if !file.metadata()?.is_file() {
+        READ_ONCE.lock().insert(path.into(), content.clone());
+    }
+    Ok(content)
+}
+
+/// Like [`read`], but refuses a pipe that has taken the place of a regular file, because opening it could block.
+pub(crate) fn read_again(path: &Path) -> io::Result<Vec<u8>> {
+    if !is_read_once(path) && !path.metadata()?.is_file() {
+        return Err(io::Error::other("it is no longer a regular file"));
+    }
+    read(path)
+}
+
+/// Tells the operator if a file that was read will not be reloaded.
+pub(crate) fn log_if_read_once(flag: &str, path: &Path) {
+    if is_read_once(path) {
+        let file = path.display();
+        tracing::info!(flag, %file, "this is not a regular file, so it will not be reloaded");
+    }
+}
+
+fn is_read_once(path: &Path) -> bool {
+    READ_ONCE.lock().contains_key(path)
 }
 
 /// Reads all of the input, or fails if it is larger than the limit.
