@@ -35,7 +35,7 @@ impl LoadedFile {
 
     fn compare(&self) -> Result<Vec<String>> {
         let current = file::load(&self.path)?;
-        // The advice to restart must not stop a member that could not start again.
+        // This opens none of the files that the settings name, so it cannot promise that a start would succeed.
         combine(
             current.settings.clone(),
             self.overrides.clone(),
@@ -58,7 +58,8 @@ impl LoadedFile {
         if !delayed.is_empty() {
             let keys = delayed.join(", ");
             warnings.push(format!(
-                "a reload does not apply changes in {path}: restart the member to apply {keys}"
+                "a reload does not apply changes in {path}: run raftlookupd check-config --config={path} with the \
+                 member's other flags, and if it passes, restart the member to apply {keys}"
             ));
         }
         Ok(warnings)

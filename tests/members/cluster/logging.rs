@@ -311,7 +311,8 @@ fn sighup_asks_for_a_restart_after_a_change_of_the_configuration_file() {
     let member = Member::start_single(&[&format!("--config={}", file.path().display())]);
     std::fs::write(&file, "auth_file = 'auth.toml'").unwrap();
     member.signal("HUP");
-    member.wait_for_log("restart the member to apply auth_file");
+    member.wait_for_log(&format!("check-config --config={}", file.path().display()));
+    member.wait_for_log("if it passes, restart the member to apply auth_file");
     member.create_topic("orders");
 }
 
