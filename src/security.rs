@@ -153,17 +153,10 @@ impl InterfaceSecurity {
 }
 
 fn parse_cluster_secret(text: &str) -> ParseResult<ClusterSecret> {
-    let mistake = explain_wrapped_secret(text);
-    match ClusterSecret::parse(text) {
-        // A running cluster may have this very line as its secret, so it stays valid.
-        Ok(secret) => Ok(Loaded {
-            warning: mistake.map(|mistake| {
-                format!("the whole line is used as the secret of --cluster-secret-file: {mistake}")
-            }),
-            ..Loaded::new(secret)
-        }),
-        Err(reason) => Err(mistake.unwrap_or(reason)),
-    }
+    // A valid file gets no hint, because any edit of it would change the secret.
+    ClusterSecret::parse(text)
+        .map(Loaded::new)
+        .map_err(|reason| explain_wrapped_secret(text).unwrap_or(reason))
 }
 
 fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseResult<AccessRules> {

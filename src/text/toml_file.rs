@@ -69,33 +69,32 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
 
 /// Explains a line of JSON or YAML, in which other registries take their configuration.
 fn explain_other_format(line: &str) -> Option<String> {
-    let format = detect_other_format(line)?;
+    let line = line.trim();
+    let has_yaml_key = line
+        .split_once(':')
+        .is_some_and(|(key, value)| is_key(key) && (value.is_empty() || value.starts_with(' ')));
+    let is_yaml = has_yaml_key || line.starts_with("- ");
+    let format = detect_document_start(line).or(is_yaml.then_some("YAML"))?;
     Some(format!(
-        "it looks like {format}, but TOML is expected: write KEY = VALUE, with = instead of a colon"
+        "it looks like {format}, but TOML is expected: write KEY = VALUE"
     ))
 }
 
-fn detect_other_format(line: &str) -> Option<&'static str> {
-    let line = line.trim_start();
-    let has_colon = line.split_once(':').is_some_and(|(key, _)| is_key(key));
-    let is_yaml = has_colon || ["---", "- ", "%YAML"].iter().any(|it| line.starts_with(it));
-    if line.starts_with('{') {
-        Some("JSON")
-    } else {
-        is_yaml.then_some("YAML")
+/// Recognizes the first line of a JSON or YAML document. Templates also begin with a brace, and PEM files with dashes.
+fn detect_document_start(line: &str) -> Option<&'static str> {
+    match line.strip_prefix('{').map(str::trim_start) {
+        Some(rest) => (rest.is_empty() || rest.starts_with('"')).then_some("JSON"),
+        None => (line == "---" || line.starts_with("%YAML")).then_some("YAML"),
     }
 }
 
-/// Explains what surrounds a secret or a token, which must stand alone. Does not quote the text.
+/// Explains what surrounds a secret or a token that was refused. Does not quote the text.
 pub(crate) fn explain_wrapped_secret(text: &str) -> Option<String> {
     text.lines().zip(1..).find_map(|(line, number)| {
-        // A random secret can contain a brace or a colon, but has no quotes and no spaces.
-        let format = detect_other_format(line)
-            .filter(|_| line.trim().contains([' ', '"']) || ["{", "---"].contains(&line.trim()));
         let reason = explain_code_fence(line).or_else(|| {
+            let format = detect_document_start(line.trim())?;
             Some(format!(
-                "it looks like {}, but the value must stand alone",
-                format?
+                "it looks like {format}, but the value must stand alone"
             ))
         })?;
         Some(format!("line {number}: {reason}"))
@@ -238,6 +237,10 @@ fn explain_unquoted_value(key: &str, value: &str) -> Option<String> {
     if is_valid || value.starts_with(['"', '\'', '[', '{']) {
         return None;
     }
+    // Quotes would make a variable that was not filled in valid.
+    if value.contains(['$', '{']) {
+        return None;
+    }
     if value.contains(',') {
         // Whether the key takes a list is not known here.
         return Some("its value must be in quotes, or be a list as in [\"a\", \"b\"]".into());
@@ -369,6 +372,14 @@ mod tests {
             ("name: a", Some("YAML")),
             ("tokens:\n  ci: a", Some("YAML")),
             ("- a", Some("YAML")),
+            ("{{ name }}", None),
+            ("{% if quiet %}", None),
+            ("{# note #}", None),
+            ("-----BEGIN PRIVATE KEY-----", None),
+            ("--------", None),
+            ("127.0.0.1:4160", None),
+            ("https://host", None),
+            ("orders:eu = []", None),
             ("a = host:4162", None),
             ("a = [\n  host:4162,\n]", None),
             ("a = [\n  {b},\n]", None),
@@ -389,7 +400,6 @@ mod tests {
         for (text, expected) in [
             ("{\"secret\":\"s3\"}", "JSON"),
             ("{\n  \"secret\": \"s3\"\n}", "JSON"),
-            ("secret: s3", "YAML"),
             ("---\ns3", "YAML"),
             ("```s3```", "code fence"),
         ] {
@@ -399,7 +409,16 @@ mod tests {
                 "{reason}"
             );
         }
-        for secret in ["s3", "{s3", "a:s3", "---s3", "two words\nmore words"] {
+        for secret in [
+            "s3",
+            "{s3",
+            "a:s3",
+            "---s3",
+            "word: s3",
+            "{{ s3 }}",
+            "-----BEGIN KEY-----",
+            "two words\nmore words",
+        ] {
             assert_eq!(explain_wrapped_secret(secret), None);
         }
     }
@@ -410,6 +429,7 @@ mod tests {
             "a = [\n'b'\n'c'\n]",
             "a = ['b';'c']",
             "[a",
+            "a = ${NAME}",
             "a = \"\\x\"",
             "",
             "=",

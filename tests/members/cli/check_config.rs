@@ -117,9 +117,8 @@ fn a_secret_in_a_code_fence_is_refused_without_quoting_it() {
         .expect_stderr(1, "line 1: it is a Markdown code fence");
     assert!(!output.stderr.contains("s3cret"), "{output:?}");
     files.write("secret", &format!("secret: {secret}"));
-    files
-        .check("")
-        .expect_stderr(0, "the whole line is used as the secret");
+    let output = files.check("").expect_code(0);
+    assert!(!output.stderr.contains("secret"), "{output:?}");
 }
 
 #[test]
