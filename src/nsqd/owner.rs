@@ -375,8 +375,13 @@ pub enum Effect {
     /// The producer became active (`true`), or inactive because no session sent a PING within the
     /// timeout (`false`).
     ActivityChanged(ProducerId, bool),
-    /// This many producers of earlier incarnations did not reconnect.
-    Abandoned(usize),
+    /// Producers of earlier incarnations did not reconnect to this member.
+    Abandoned {
+        /// Their number.
+        count: usize,
+        /// Those that no other member has either.
+        unlisted: Vec<Arc<ProducerId>>,
+    },
     /// An nsqd spends most of its time waiting for commits. Reported once for each session.
     NsqdHeldUp(ProducerId),
 }

@@ -19,6 +19,9 @@ use crate::nsqd::owner::{
 };
 use crate::text::durations::{to_millis, unix_millis};
 
+/// How many nsqds one line of the log names.
+const MAX_NAMED_NSQDS: usize = 10;
+
 /// Limits the warnings about nsqds with two connections, so that a mass reconnect does not flood the log.
 const MAX_DUPLICATE_WARNINGS_PER_TICK: usize = 5;
 
@@ -110,7 +113,7 @@ impl OwnerState {
                     remote_addresses,
                 } => self.log_duplicate(&producer, remote_addresses),
                 Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
-                Effect::Abandoned(nsqds) => self.report_abandoned(nsqds),
+                Effect::Abandoned { count, unlisted } => self.report_abandoned(count, &unlisted),
                 Effect::NsqdHeldUp(producer) => self.log_held_up(&producer),
             }
         }
@@ -166,12 +169,16 @@ impl OwnerState {
         }
     }
 
-    fn report_abandoned(&self, nsqds: usize) {
-        tracing::warn!(
-            nsqds,
-            "nsqds registered before the restart did not reconnect, unlisting them"
-        );
-        for _ in 0..nsqds {
+    fn report_abandoned(&self, count: usize, unlisted: &[Arc<ProducerId>]) {
+        if !unlisted.is_empty() {
+            let named = unlisted.iter().take(MAX_NAMED_NSQDS);
+            tracing::warn!(
+                nsqds = unlisted.len(),
+                examples = Vec::from_iter(named.map(|id| producer_address(id))).join(","),
+                "nsqds registered before the restart did not reconnect, unlisting them"
+            );
+        }
+        for _ in 0..count {
             self.metrics.record_session_event(SessionEvent::Abandoned);
         }
     }

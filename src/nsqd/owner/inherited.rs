@@ -92,13 +92,18 @@ impl Owner {
             MAX_ABANDONED_PER_TICK,
         );
         found.extend(self.find_not_reconnected(local, db));
-        let mut abandoned = 0;
+        let (mut count, mut unlisted) = (0, Vec::new());
         for id in found {
             let id = self.intern_id(id);
-            abandoned += usize::from(self.queue_detach(&id));
+            if self.queue_detach(&id) {
+                count += 1;
+                // Behind a load balancer, the nsqd has usually moved to another member.
+                let is_last_attachment = db.attachment_times(&id).count() == 1;
+                unlisted.extend(is_last_attachment.then_some(id));
+            }
         }
-        if abandoned > 0 {
-            self.effects.push(Effect::Abandoned(abandoned));
+        if count > 0 {
+            self.effects.push(Effect::Abandoned { count, unlisted });
         }
         for (id, ended) in self.disconnects_to_commit(local, db) {
             // As if the session had ended in this incarnation. Unlike the removal of an abandoned attachment, that is
