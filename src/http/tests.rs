@@ -394,7 +394,10 @@ async fn requests_are_counted_by_endpoint() {
     }
     let text = member.request("GET", "/metrics").await.body;
     let prefix = "nsqlookup_http_requests_total";
-    let counts = text.lines().filter_map(|line| line.strip_prefix(prefix));
+    let counts = text
+        .lines()
+        .filter_map(|line| line.strip_prefix(prefix))
+        .filter(|line| !line.ends_with(" 0"));
     let expected = [
         r#"{path="/lookup",code="400"} 1"#,
         r#"{path="/ping",code="200"} 2"#,
@@ -402,7 +405,7 @@ async fn requests_are_counted_by_endpoint() {
         r#"{path="other",code="404"} 2"#,
     ];
     assert_eq!(counts.collect::<Vec<_>>(), expected);
-    assert!(!text.contains(r#"{path="/topics""#), "{text}");
+    assert!(!text.contains(r#"_bucket{path="/topics""#), "{text}");
 }
 
 #[tokio::test]

@@ -13,6 +13,10 @@ use super::encode::Encoder;
 /// The label of unknown paths. Clients must not be able to create labels.
 const OTHER_PATH_LABEL: &str = "other";
 
+/// Success, and every server error. They are exported from the start, because Prometheus finds no increase in the first
+/// sample of a series.
+const INITIAL_STATUS_CODES: [u16; 4] = [200, 500, 503, 504];
+
 /// The consistency of a read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReadKind {
@@ -39,12 +43,19 @@ struct EndpointMetrics {
     durations: Histogram,
 }
 
-/// Counts requests by status code. A code takes a free slot when it first occurs. No endpoint has more
+/// Counts requests by status code. A code without a slot takes a free one when it first occurs. No endpoint has more
 /// codes than there are slots.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct StatusCounts([(AtomicU16, AtomicU64); 16]);
 
 impl StatusCounts {
+    fn new() -> StatusCounts {
+        StatusCounts(std::array::from_fn(|slot| {
+            let code = INITIAL_STATUS_CODES.get(slot).copied().unwrap_or(0);
+            (AtomicU16::new(code), AtomicU64::new(0))
+        }))
+    }
+
     fn record(&self, code: u16) {
         for (slot, count) in &self.0 {
             let claimed = match slot.load(Ordering::Relaxed) {
@@ -63,7 +74,7 @@ impl HttpMetrics {
     /// Sets the paths whose requests are counted separately.
     pub(crate) fn register_paths(&self, paths: impl Iterator<Item = &'static str>) {
         let endpoint = || EndpointMetrics {
-            status_counts: StatusCounts::default(),
+            status_counts: StatusCounts::new(),
             durations: Histogram::new(LATENCY_BUCKETS_MICROS),
         };
         let endpoints = paths

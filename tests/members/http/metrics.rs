@@ -86,6 +86,32 @@ fn alerts_and_dashboards_use_metrics_that_exist() {
     }
 }
 
+/// Prometheus finds no increase in the first sample of a series.
+#[test]
+fn the_counters_of_an_outage_exist_before_it() {
+    let counters = |member: &Member| -> BTreeSet<String> {
+        let text = member.get("/metrics").unwrap().body;
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        let series = samples.filter_map(|line| Some(line.rsplit_once(' ')?.0));
+        series
+            .filter(|name| name.contains("_total"))
+            .map(Into::into)
+            .collect()
+    };
+    let mut cluster = Cluster::start(2, &[]);
+    let before = counters(&cluster.members[0]);
+    cluster.members[1].kill();
+    let member = &cluster.members[0];
+    wait_until("a write is refused", || {
+        member
+            .post("/topic/create?topic=orders")
+            .is_some_and(|response| response.status == 503)
+    });
+    member.get("/topics").unwrap();
+    member.get("/cluster/health").unwrap();
+    assert_eq!(&counters(member) - &before, BTreeSet::new());
+}
+
 /// Service discovery finds the exporters that run next to nsqds, without a static list.
 #[test]
 fn prometheus_finds_the_nsqds() {
