@@ -4,7 +4,6 @@
 //! resolve its own name. An nsqd asks only when it creates a topic after its *greeting*: IDENTIFY, directly followed by the
 //! REGISTERs of all that it has. A slow greeting can look the same, so the warning names both causes.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -20,12 +19,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// nsqd sends Go's default. A request by `doctor` or curl proves nothing about nsqds.
 const NSQD_USER_AGENT: &[u8] = b"Go-http-client/";
 
-/// How many of the latest requests, and of the latest registrations, are remembered. One match is enough.
-const MAX_RECENT_TOPICS: usize = 16;
-
-/// An nsqd sends its request and its REGISTER at the same time. nsqadmin may ask about the same topic earlier or later.
-const MAX_REQUEST_OFFSET: Duration = Duration::from_millis(500);
-
 const ASKED_SETTING: &str = "the address at which nsqds have asked for channels";
 
 /// The check of one member.
@@ -35,31 +28,7 @@ pub(crate) struct BroadcastCheck {
     address: String,
     was_asked: AtomicBool,
     has_warned: AtomicBool,
-    /// Members before 0.9.0 do not report whether they were asked.
-    has_older_peer: AtomicBool,
-    /// Whether another member announces the same address.
-    is_address_shared: AtomicBool,
     peer_silent_at: Mutex<Option<Instant>>,
-    recent: Mutex<RecentTopics>,
-}
-
-/// The topics that were just asked for, and those that nsqds have just created.
-#[derive(Debug, Default)]
-struct RecentTopics {
-    requested: VecDeque<(String, Instant)>,
-    created: VecDeque<(String, Instant)>,
-}
-
-impl RecentTopics {
-    fn push(list: &mut VecDeque<(String, Instant)>, topic: &str, now: Instant) {
-        list.truncate(MAX_RECENT_TOPICS - 1);
-        list.push_front((topic.into(), now));
-    }
-
-    fn contains(list: &VecDeque<(String, Instant)>, topic: &str, now: Instant) -> bool {
-        list.iter()
-            .any(|(name, at)| name == topic && now <= *at + MAX_REQUEST_OFFSET)
-    }
 }
 
 impl BroadcastCheck {
@@ -71,50 +40,14 @@ impl BroadcastCheck {
     }
 
     pub(super) fn may_warn(&self) -> bool {
-        ![&self.was_asked, &self.has_warned, &self.has_older_peer]
-            .iter()
-            .any(|flag| flag.load(Ordering::Relaxed))
+        !self.was_asked.load(Ordering::Relaxed) && !self.has_warned.load(Ordering::Relaxed)
     }
 
-    /// Handles a request for a topic's channels. nsqadmin has the same user agent as nsqd, and proves nothing.
-    pub(crate) fn on_channels_request(
-        &self,
-        user_agent: &[u8],
-        host: &[u8],
-        topic: &str,
-        now: Instant,
-    ) {
-        if !user_agent.starts_with(NSQD_USER_AGENT) || self.was_asked.load(Ordering::Relaxed) {
-            return;
-        }
-        // nsqadmin uses the address that it was configured with. A proxy may leave out the port.
-        let without_port = self.address.rsplit_once(':').map_or("", |(name, _)| name);
-        let is_announced = [&*self.address, without_port]
-            .iter()
-            .any(|address| host.eq_ignore_ascii_case(address.as_bytes()));
-        // A proxy may also replace the host. The request then shows its sender by its topic, unless a load balancer
-        // has taken the nsqd's REGISTER to another member.
-        let mut recent = self.recent.lock();
-        RecentTopics::push(&mut recent.requested, topic, now);
-        if is_announced
-            || RecentTopics::contains(&recent.created, topic, now)
-            || self.is_address_shared.load(Ordering::Relaxed)
-        {
+    /// Handles a request for a topic's channels. nsqadmin has the same user agent as nsqd, so it can silence the warning.
+    pub(crate) fn on_channels_request(&self, user_agent: &[u8]) {
+        if user_agent.starts_with(NSQD_USER_AGENT) {
             self.was_asked.store(true, Ordering::Relaxed);
         }
-    }
-
-    /// Handles the REGISTER of a topic that is new for its nsqd. It can arrive before or after the request.
-    pub(super) fn on_new_topic(&self, topic: &str, now: Instant) {
-        let mut recent = self.recent.lock();
-        RecentTopics::push(&mut recent.created, topic, now);
-        if RecentTopics::contains(&recent.requested, topic, now) {
-            self.was_asked.store(true, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn set_address_shared(&self, is_shared: bool) {
-        self.is_address_shared.store(is_shared, Ordering::Relaxed);
     }
 
     /// What this member reports to the others.
@@ -131,21 +64,10 @@ impl BroadcastCheck {
 
     /// Members that announce one address are behind a load balancer, so a request to any of them counts for all.
     pub(crate) fn on_reports(&self, members: &[(String, Vec<CommonSetting>)]) {
-        let reports = || {
-            members.iter().map(|(_, settings)| {
-                settings
-                    .iter()
-                    .find(|setting| setting.flag == ASKED_SETTING)
-            })
-        };
-        self.was_asked.fetch_or(
-            reports()
-                .flatten()
-                .any(|report| report.value == self.address),
-            Ordering::Relaxed,
-        );
-        self.has_older_peer
-            .store(reports().any(|report| report.is_none()), Ordering::Relaxed);
+        let mut settings = members.iter().flat_map(|(_, settings)| settings);
+        if settings.any(|setting| setting.flag == ASKED_SETTING && setting.value == self.address) {
+            self.was_asked.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Records that another member does not respond.
@@ -265,53 +187,18 @@ mod tests {
     fn only_a_request_of_an_nsqd_to_the_same_address_ends_the_check() {
         let checks = ["a:4161", "shared:4161", "shared:4161"]
             .map(|address| BroadcastCheck::new(address.into()));
-        let now = Instant::now();
-        let may_warn = |has_older_peer: bool| {
-            let settings = checks
-                .iter()
-                .map(|check| vec![check.setting()])
-                .chain(has_older_peer.then(Vec::new));
-            let members = Vec::from_iter(settings.map(|settings| (String::new(), settings)));
+        let may_warn = || {
+            let members = checks
+                .each_ref()
+                .map(|check| (String::new(), vec![check.setting()]));
             checks.each_ref().map(|check| {
                 check.on_reports(&members);
                 check.may_warn()
             })
         };
-        assert_eq!(may_warn(true), [false; 3]);
-        checks[2].on_channels_request(b"curl/8.0", b"shared:4161", "orders", now);
-        for host in ["127.0.0.1:4161", "shared:416", "shared:41611", ""] {
-            checks[2].on_channels_request(b"Go-http-client/1.1", host.as_bytes(), "orders", now);
-        }
-        assert_eq!(may_warn(false), [true; 3]);
-        checks[2].on_channels_request(b"Go-http-client/1.1", b"shared:4161", "orders", now);
-        assert_eq!(may_warn(false), [true, false, false]);
-    }
-
-    #[test]
-    fn behind_a_proxy_only_a_request_that_accompanies_a_new_topic_ends_the_check() {
-        // The milliseconds at which `orders` is registered, and at which a topic is asked for.
-        for (created, (topic, asked), is_shared, may_warn) in [
-            (0, ("orders", 20), false, false),
-            (20, ("orders", 0), false, false),
-            (0, ("mails", 20), false, true),
-            (0, ("orders", 2_000), false, true),
-            (2_000, ("orders", 0), false, true),
-            (0, ("mails", 2_000), true, false),
-        ] {
-            let (check, start) = (BroadcastCheck::new("a:4161".into()), Instant::now());
-            let at = |millis| start + Duration::from_millis(millis);
-            check.set_address_shared(is_shared);
-            let create = || check.on_new_topic("orders", at(created));
-            let ask =
-                || check.on_channels_request(b"Go-http-client/1.1", b"upstream", topic, at(asked));
-            if created < asked {
-                create();
-                ask();
-            } else {
-                ask();
-                create();
-            }
-            assert_eq!(check.may_warn(), may_warn, "{created} {topic} {asked}");
-        }
+        checks[2].on_channels_request(b"curl/8.0");
+        assert_eq!(may_warn(), [true; 3]);
+        checks[2].on_channels_request(b"Go-http-client/1.1");
+        assert_eq!(may_warn(), [true, false, false]);
     }
 }

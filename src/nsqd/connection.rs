@@ -323,9 +323,6 @@ impl Connection {
                         && owner.listing_state(open.session, topic, db) != ListingState::Registered
                 });
                 self.creations.on_topic(Instant::now(), is_new);
-                if is_new {
-                    state.broadcast_check.on_new_topic(topic, Instant::now());
-                }
             }
             Action::Ping
                 if self

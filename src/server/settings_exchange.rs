@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::CommonSetting;
-use raftlookupd_raft::{NodeHandle, Status};
 
 use crate::auth::AuthFile;
 use crate::config::Config;
@@ -76,8 +76,6 @@ impl SettingsExchange {
             self.publish(&node);
             let members = node.settings_by_member();
             self.broadcast_check.on_reports(&members);
-            self.broadcast_check
-                .set_address_shared(shares_address(&node.status()));
             if node.settings_by_running_member().len() < members.len() {
                 self.broadcast_check.on_silent_peer(Instant::now());
             }
@@ -91,17 +89,4 @@ impl SettingsExchange {
             logged = warnings;
         }
     }
-}
-
-/// Whether another member announces the same address to nsqds, which is then that of a load balancer.
-fn shares_address(status: &Status) -> bool {
-    let own = status.members.iter().find(|member| member.id == status.id);
-    let Some(address) = own.and_then(|own| own.tcp_address.as_ref()) else {
-        return false;
-    };
-    let mut others = status
-        .members
-        .iter()
-        .filter(|member| member.id != status.id);
-    others.any(|other| other.tcp_address.as_ref() == Some(address))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::http::header::{HOST, USER_AGENT};
+use axum::http::header::USER_AGENT;
 use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
@@ -85,13 +85,10 @@ pub(in crate::http) async fn channels(
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
-    if let (Some(user_agent), Some(host)) = (headers.get(USER_AGENT), headers.get(HOST)) {
-        state.broadcast_check.on_channels_request(
-            user_agent.as_bytes(),
-            host.as_bytes(),
-            &topic,
-            std::time::Instant::now(),
-        );
+    if let Some(user_agent) = headers.get(USER_AGENT) {
+        state
+            .broadcast_check
+            .on_channels_request(user_agent.as_bytes());
     }
     serve(&state, &client, Listing::Channels(topic), consistency, poll).await
 }

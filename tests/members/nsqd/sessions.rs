@@ -168,18 +168,10 @@ fn a_session_with_many_topics_does_not_delay_others() {
 fn only_a_member_that_no_nsqd_asks_for_channels_warns_of_its_broadcast_address() {
     const WARNING: &str = "set --broadcast-address";
     let [asked, unasked] = [(); 2].map(|()| Member::start_single(&[]));
-    // The second request is nsqadmin's, which knows the member by another name.
-    for (member, host) in [(&asked, "127.0.0.1"), (&unasked, "localhost")] {
-        let port = member.http_port;
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let headers = format!("Host: {host}:{port}\r\nUser-Agent: Go-http-client/1.1");
-        write!(
-            stream,
-            "GET /channels?topic=orders HTTP/1.0\r\n{headers}\r\n\r\n"
-        )
-        .unwrap();
-        stream.read_to_end(&mut Vec::new()).unwrap();
-    }
+    let mut stream = TcpStream::connect(("127.0.0.1", asked.http_port)).unwrap();
+    let request = "GET /channels?topic=orders HTTP/1.0\r\nUser-Agent: Go-http-client/1.1\r\n\r\n";
+    stream.write_all(request.as_bytes()).unwrap();
+    stream.read_to_end(&mut Vec::new()).unwrap();
     unasked.cli("doctor").expect_code(0);
     let mut nsqds = [&unasked, &asked].map(|member| member.connect_nsqd("h1"));
     for nsqd in nsqds.iter_mut().rev() {
