@@ -4,8 +4,10 @@
 //! - `accept`: accepts connections, up to a limit.
 //! - `fair_share`: shares that limit among the clients of a port.
 //! - `address`: parses and formats `host:port`.
+//! - `client_ports`: recognizes the ports for clients.
 
 pub(crate) mod accept;
 pub(crate) mod address;
+pub(crate) mod client_ports;
 pub(crate) mod fair_share;
 pub(crate) mod listen;

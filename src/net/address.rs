@@ -17,6 +17,11 @@ pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static st
     }
 }
 
+/// The port of a valid `host:port`.
+pub(crate) fn port_of(address: &str) -> Option<u16> {
+    split_host_port(address).ok()?.1.parse().ok()
+}
+
 /// Checks that an address can be dialled.
 pub(crate) fn check_host_port(address: &str) -> Result<(), String> {
     let expected_form = "an address must be host:port, an IPv6 host in brackets";

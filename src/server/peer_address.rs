@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 
 use crate::config::Config;
-use crate::net::address::{host_defect, split_host_port};
+use crate::net::address::{host_defect, port_of, split_host_port};
+use crate::net::client_ports::ClientPorts;
 
 /// The names of the other members may not exist before those have started.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,24 +48,25 @@ pub(super) fn check(config: &Config, listener: SocketAddr) -> impl Future<Output
 /// Warns of members that are listed with a port on which this member serves nsqds or HTTP. It is no error, because
 /// other machines may use their ports differently.
 fn client_port_warning(config: &Config, peer_port: u16) -> Option<String> {
-    let port_of = |address: &str| split_host_port(address).ok()?.1.parse::<u16>().ok();
-    let listeners = [
-        ("tcp-address", Some(&*config.tcp_address)),
-        ("http-address", config.http_address()),
-        ("https-address", config.https_address()),
-    ];
+    let client_ports = ClientPorts {
+        tcp: port_of(&config.tcp_address),
+        http: config.http_address().and_then(port_of),
+        https: config.https_address().and_then(port_of),
+    };
     let members = config.initial_cluster.as_ref()?;
-    listeners.into_iter().find_map(|(flag, listener)| {
-        let port = port_of(listener?).filter(|port| *port != peer_port)?;
-        let listed = members.iter().filter(|(_, address)| port_of(address) == Some(port));
-        let names = Vec::from_iter(listed.map(|(name, _)| name.as_str())).join(", ");
-        (!names.is_empty()).then(|| {
-            format!(
-                "--initial-cluster lists {names} with port {port}, which is the port of --{flag} here, so the members \
-                 probably cannot reach each other: list the port of --peer-address, which is {peer_port} here"
-            )
-        })
-    })
+    let (port, flag) = members
+        .values()
+        .filter_map(|address| port_of(address))
+        .filter(|port| *port != peer_port)
+        .find_map(|port| Some((port, client_ports.flag_of(port)?)))?;
+    let listed = members
+        .iter()
+        .filter(|(_, address)| port_of(address) == Some(port));
+    let names = Vec::from_iter(listed.map(|(name, _)| name.as_str())).join(", ");
+    Some(format!(
+        "--initial-cluster lists {names} with port {port}, which is the port of {flag} here: check that it lists each \
+         member's port of --peer-address, which is {peer_port} here"
+    ))
 }
 
 /// The first of these `host:port`s that is not on loopback. Waits for names that do not resolve yet.

@@ -10,7 +10,8 @@ use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, Sta
 use crate::cli::client::views::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
 use crate::config::DEFAULT_PEER_PORT;
-use crate::net::address::split_host_port;
+use crate::net::address::{port_of, split_host_port};
+use crate::net::client_ports::ClientPorts;
 use crate::text::escape::escape;
 
 /// The operator's next step after announcing a member.
@@ -18,8 +19,8 @@ pub(super) const START_ADVICE: &str = "start the new member with an empty data p
 
 /// Warns of a new peer address with one of nsqlookupd's two ports, unless the members already use that port for peers.
 pub(super) fn client_port_warning(members: &[Member], address: &str) -> Option<String> {
-    let port_of = |address| split_host_port(address).ok().map(|(_, port)| port);
-    let port = port_of(address).filter(|port| ["4160", "4161"].contains(port))?;
+    let port = port_of(address)?;
+    ClientPorts::DEFAULT.flag_of(port)?;
     let is_usual = members
         .iter()
         .any(|member| port_of(&member.peer_address) == Some(port));

@@ -8,6 +8,7 @@ use rustls::pki_types::DnsName;
 use crate::cli::commands::init::file;
 use crate::config::DEFAULT_PEER_PORT;
 use crate::net::address::{host_defect, is_loopback_host, join_host_port, split_host_port};
+use crate::net::client_ports::ClientPorts;
 
 /// The first of the ports on which a member listens by default.
 pub(super) const DEFAULT_BASE_PORT: u16 = 4160;
@@ -95,8 +96,13 @@ impl MemberSpec {
 
     /// Gives the member these ports. A port in the specification overrides the peer port.
     pub(super) fn with_ports(self, ports: Ports) -> Result<Member, String> {
+        let client_ports = ClientPorts {
+            tcp: Some(ports.tcp),
+            http: Some(ports.http),
+            https: Some(ports.https),
+        };
         if let Some(port) = self.peer_port
-            && [ports.tcp, ports.http, ports.https].contains(&port)
+            && client_ports.flag_of(port).is_some()
         {
             return Err(format!(
                 "port {port} is for clients, but a port here is for the other members: leave it out"
