@@ -549,11 +549,14 @@ pub struct ClusterHealth {
 impl ClusterHealth {
     /// The problems, also if the member runs an older or a newer version.
     pub fn typed_problems(&self) -> Vec<Problem> {
-        let parse = |(index, sentence): (usize, &String)| match self.problems.get(index) {
-            Some(typed) => Problem::deserialize(typed).unwrap_or_else(|_| Problem::Other {
+        let parse = |(index, sentence): (usize, &String)| {
+            let typed = self
+                .problems
+                .get(index)
+                .and_then(|typed| Problem::deserialize(typed).ok());
+            typed.unwrap_or_else(|| Problem::Other {
                 summary: sentence.clone(),
-            }),
-            None => Problem::from_legacy_sentence(sentence),
+            })
         };
         self.complaints.iter().enumerate().map(parse).collect()
     }

@@ -1,9 +1,6 @@
 //! Defines the problems of a cluster, as far as commands act on them, and words them. PURE.
 //!
 //! `/cluster/health` sends each problem both in this form and as a sentence, so variants and fields are never renamed.
-//! Commands before 0.7.0 parse the sentences, as `legacy` does, which limits how they can be reworded.
-
-mod legacy;
 
 use std::fmt;
 

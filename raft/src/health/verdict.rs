@@ -659,23 +659,19 @@ mod tests {
     }
 
     #[track_caller]
-    /// Asserts the types of the problems, and that older commands read the same facts from their sentences.
-    fn assert_decodes(health: &Health, are_expected: impl Fn(&[Problem]) -> bool) {
+    fn assert_problems(health: &Health, are_expected: impl Fn(&[Problem]) -> bool) {
         let problems = health.problems();
         assert!(are_expected(&problems), "{problems:?}");
-        for problem in problems {
-            assert_eq!(Problem::from_legacy_sentence(&problem.to_string()), problem);
-        }
     }
 
     #[test]
-    fn problems_of_members_are_decoded() {
+    fn problems_of_members_have_types() {
         let mut health = isolated();
         health.members.extend([
             member(4, Role::Announced, None, 0),
             member(5, Role::Learner, Some(0), 0),
         ]);
-        assert_decodes(&health, |problems| {
+        assert_problems(&health, |problems| {
             matches!(
                 problems,
                 [
@@ -687,21 +683,21 @@ mod tests {
             )
         });
         health.has_progress = false;
-        assert_decodes(&health, |problems| problems == [Problem::NoProgress]);
+        assert_problems(&health, |problems| problems == [Problem::NoProgress]);
     }
 
     #[test]
-    fn a_lost_quorum_is_decoded() {
+    fn a_lost_quorum_has_a_type() {
         let mut health = isolated();
         health.leader = None;
-        assert_decodes(
+        assert_problems(
             &health,
             |problems| matches!(problems, [Problem::NoQuorum(lost)] if lost.silent == ["m2"]),
         );
     }
 
     #[test]
-    fn broken_links_are_decoded() {
+    fn broken_links_have_types() {
         let mut health = health(
             (1..=3)
                 .map(|id| member(id, Role::Voter, Some(0), 0))
@@ -714,7 +710,7 @@ mod tests {
                 error: error.into(),
             });
             health.broken_links = links.into();
-            assert_decodes(
+            assert_problems(
                 &health,
                 |problems| matches!(problems, [Problem::BrokenLinks { to, .. }] if to == "m3"),
             );

@@ -17,7 +17,7 @@ use raftlookupd_test_kit::golden::{GoldenCase, check};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
-use crate::health::{AlarmKind, Problem, CommonSetting, LinkError, RaisedAlarm};
+use crate::health::{AlarmKind, CommonSetting, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -273,16 +273,4 @@ fn the_labels_of_alarms_are_unchanged() {
     assert_eq!(AlarmKind::decode("writes_fail"), AlarmKind::WritesFail);
     assert_eq!(AlarmKind::decode("name_unresolved"), AlarmKind::NameUnresolved);
     assert_eq!(AlarmKind::decode("overheated"), AlarmKind::Unknown);
-}
-
-#[test]
-fn the_complaints_of_released_members_are_understood() {
-    let parse = Problem::from_legacy_sentence;
-    assert_eq!(parse("the leader did not report the members' progress in time"), Problem::NoProgress);
-    assert!(matches!(parse("b does not respond to the leader: start b at h2:4162"), Problem::Silent(silent) if silent.member == "b"));
-    assert!(matches!(parse("b at h2:4162 refuses the other members: r"), Problem::Refusal { member, .. } if member == "b"));
-    assert!(matches!(parse("a, c cannot open a new connection to b at h2:4162: r"), Problem::BrokenLinks { from, to, .. } if from == ["a", "c"] && to == "b"));
-    assert!(matches!(parse("from a to b at h2:4162, round trips take longer than --election-timeout allows for"), Problem::BrokenLinks { from, to, .. } if from == ["a"] && to == "b"));
-    let lost = parse("no quorum: b at h2:4162 does not respond. Restart any member that has stopped, or check the network");
-    assert!(matches!(lost, Problem::NoQuorum(lost) if lost.silent == ["b"]));
 }

@@ -54,13 +54,7 @@ impl<'a> CombinedView<'a> {
             .iter()
             .filter(|member| member.name == name);
         let member = named.min_by_key(|member| self.responds(member.id))?;
-        if self.responds(member.id) {
-            return Some(network_advice(&[member]));
-        }
-        // Members of version 0.5.0 take for granted that it has stopped.
-        member
-            .joined
-            .then(|| silent_member_advice(name, &member.peer_address))
+        self.responds(member.id).then(|| network_advice(&[member]))
     }
 
     fn correct_lost_quorum(&self, lost: &NoQuorum) -> String {
@@ -104,6 +98,8 @@ fn network_advice(members: &[&StatusMember]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_raft::health::SilentMember;
+
     use super::*;
 
     fn status(cluster_id: &str, id: u64) -> ClusterStatus {
@@ -129,46 +125,43 @@ mod tests {
     }
 
     /// Corrects a problem that member 1 of the cluster `ours` has reported.
-    fn correct(problem: &str, others: &[(&str, u64)]) -> String {
+    fn correct(problem: &Problem, others: &[(&str, u64)]) -> String {
         let others: Vec<_> = others
             .iter()
             .map(|&(cluster, id)| status(cluster, id))
             .collect();
-        CombinedView::new(&status("ours", 1), &others)
-            .correct(&Problem::from_legacy_sentence(problem))
-    }
-
-    fn silence() -> String {
-        let advice = silent_member_advice("b", "b:4162");
-        format!("b has not responded for 12 s: {advice}")
+        CombinedView::new(&status("ours", 1), &others).correct(problem)
     }
 
     #[test]
     fn a_responding_member_is_not_to_be_started() {
-        let problem = silence() + ". Connections to b fail: timed out";
+        let problem = Problem::Silent(SilentMember {
+            member: "b".into(),
+            symptom: "b has not responded for 12 s".into(),
+            advice: silent_member_advice("b", "b:4162"),
+            connection_error: Some("Connections to b fail: timed out".into()),
+        });
         assert_eq!(
             correct(&problem, &[("ours", 2)]),
             "b has not responded for 12 s: b is running and reachable from here, so check the network and firewalls \
              between the members, for b:4162. Connections to b fail: timed out"
         );
-        assert_eq!(correct(&problem, &[("ours", 3), ("other", 2)]), problem);
-    }
-
-    #[test]
-    fn the_guess_of_an_older_member_is_dropped() {
-        let old = "b has not responded for 12 s: start b at b:4162 again. If its disk is lost, start it with an \
-                   empty data path";
-        assert_eq!(correct(old, &[]), silence());
+        assert_eq!(
+            correct(&problem, &[("ours", 3), ("other", 2)]),
+            problem.to_string()
+        );
     }
 
     #[test]
     fn no_recovery_is_suggested_while_a_majority_responds() {
         let symptom = "there is no leader with a quorum: no response from b at b:4162, c at c:4162";
-        let problem = format!(
-            "{symptom}. Restart any member that has stopped, or check the network. If the data of too many members \
-             is lost, see `raftlookupd recover --help`"
-        );
-        assert_eq!(correct(&problem, &[]), problem);
+        let problem = Problem::NoQuorum(NoQuorum {
+            symptom: symptom.into(),
+            silent: vec!["b".into(), "c".into()],
+            refusals: Vec::new(),
+            connection_errors: Vec::new(),
+        });
+        assert_eq!(correct(&problem, &[]), problem.to_string());
         let all = correct(&problem, &[("ours", 2), ("ours", 3)]);
         assert!(all.contains("b and c are running"), "{all}");
         assert!(!all.contains("start") && !all.contains("recover"), "{all}");

@@ -443,8 +443,23 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
             "d does not vote yet: it lacks 0 entries",
             "from a to dd at dd:4162, round trips take longer",
         ];
+        let links = |from: &[&str], to: &str, index: usize| Problem::BrokenLinks {
+            from: from.iter().map(ToString::to_string).collect(),
+            to: to.into(),
+            summary: problems[index].into(),
+        };
         let health = ClusterHealth {
             complaints: problems.map(String::from).into(),
+            problems: [
+                links(&["a", "b"], "d", 0),
+                links(&["d"], "a", 1),
+                Problem::Other {
+                    summary: problems[2].into(),
+                },
+                links(&["a"], "dd", 3),
+            ]
+            .map(|problem| serde_json::json!(problem))
+            .into(),
             ..ClusterHealth::default()
         };
         let learner = members("d learner 0").members.remove(0);

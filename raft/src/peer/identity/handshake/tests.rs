@@ -188,15 +188,6 @@ async fn a_peer_from_before_the_previous_release_is_told_how_to_upgrade() {
 }
 
 #[tokio::test]
-async fn the_previous_release_is_understood_when_it_asks_for_a_secret() {
-    let sent = b"RLKP\x05\x00\x27\x02\x1ea member with a cluster secret\x00\x00\x00\x00\x01\n\x00";
-    let error = receive::<HandshakeResponse>(&mut &sent[..])
-        .await
-        .unwrap_err();
-    assert!(matches!(error, HandshakeError::SecretOnOneSide), "{error}");
-}
-
-#[tokio::test]
 async fn received_messages_are_bounded() {
     let mut sent = Vec::new();
     let message = guest_request(&member("a", 10, 7, 1));

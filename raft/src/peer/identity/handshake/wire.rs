@@ -8,16 +8,12 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
-    AUTH_MARKER, ClusterNodeId, ConnectionRefusal, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION,
-    PROTOCOL_VERSION, UPGRADE_ADVICE,
+    AUTH_MARKER, ConnectionRefusal, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION, PROTOCOL_VERSION,
+    UPGRADE_ADVICE,
 };
-use crate::peer::identity::boot_history::PeerRecord;
 
 /// The first bytes of the peer protocol, in both directions.
 pub const MAGIC: [u8; 4] = *b"RLKP";
-
-/// The version in which release 0.2.0 refuses a member that has no cluster secret. The refusal has no feature level.
-const SECRET_REFUSAL_VERSION: u8 = 5;
 
 /// Size of the magic number, the protocol version and the length.
 pub(super) const PRELUDE_BYTES: usize = MAGIC.len() + 1 + 2;
@@ -123,9 +119,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(
         skip_body(stream, length).await?;
         return Err(HandshakeError::SecretOnOneSide);
     }
-    if version != SECRET_REFUSAL_VERSION
-        && !(MIN_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version)
-    {
+    if !(MIN_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
         return Err(HandshakeError::UnsupportedVersion(version));
     }
     let mut bytes = [0; MAX_HANDSHAKE_BYTES - PRELUDE_BYTES];
@@ -133,26 +127,7 @@ pub(crate) async fn receive<T: DeserializeOwned>(
         return Err(HandshakeError::Malformed(format!("it has {length} bytes")));
     };
     stream.read_exact(body).await?;
-    if version == SECRET_REFUSAL_VERSION {
-        // Builds from before the first release use this version for everything.
-        return Err(if is_secret_refusal(body) {
-            HandshakeError::SecretOnOneSide
-        } else {
-            HandshakeError::UnsupportedVersion(version)
-        });
-    }
     let value = decode("a handshake", body)
         .map_err(|error| HandshakeError::Malformed(error.to_string()))?;
     Ok((version, value))
-}
-
-/// Whether these bytes are a handshake response of [`SECRET_REFUSAL_VERSION`] that demands a cluster secret.
-fn is_secret_refusal(body: &[u8]) -> bool {
-    type IdentityWithoutLevel = (String, u128, u64, Option<ClusterNodeId>, String);
-    let handshake_response =
-        decode::<(IdentityWithoutLevel, _, Option<PeerRecord>)>("a handshake", body);
-    matches!(
-        handshake_response,
-        Ok((_, Some(ConnectionRefusal::SecretOnOneSide), _))
-    )
 }
