@@ -124,11 +124,11 @@ impl InterfaceSecurity {
                 }
                 ca_file => (None, ca_file),
             };
-            let ca_file = ca_file
-                .first()
-                .cloned()
-                .or_else(system_cas::default_cas_for_nsqds);
-            tls::nsqd_client_config(ca_file.as_deref(), identity, UnixTime::now())
+            tls::repair_client_config(
+                ca_file.first().map(Vec::as_slice),
+                identity,
+                UnixTime::now(),
+            )
         })
     }
 

@@ -83,7 +83,37 @@ impl Authorities {
     }
 }
 
-pub(super) fn ca_file_error(reason: String) -> String {
+/// The CAs that a client of members or of nsqds trusts.
+#[derive(Debug)]
+pub(super) struct TrustedCas {
+    pub(super) roots: RootCertStore,
+    pub(super) certificates: Vec<CertificateDer<'static>>,
+}
+
+impl TrustedCas {
+    pub(super) fn none() -> TrustedCas {
+        TrustedCas {
+            roots: RootCertStore::empty(),
+            certificates: Vec::new(),
+        }
+    }
+
+    pub(super) fn parse(file: &[u8]) -> Result<TrustedCas, String> {
+        let (certificates, _) = parse_certificates(file).map_err(ca_file_error)?;
+        let mut roots = RootCertStore::empty();
+        // The system's list may have old certificates that cannot be parsed.
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        if roots.is_empty() {
+            return Err(ca_file_error("it has no valid certificate".into()));
+        }
+        Ok(TrustedCas {
+            roots,
+            certificates,
+        })
+    }
+}
+
+fn ca_file_error(reason: String) -> String {
     format!("the CA file: {reason}")
 }
 

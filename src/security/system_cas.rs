@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use crate::security::tls;
 use crate::text::user_file;
 
 /// Replaces the system's bundle of trusted CAs, as in OpenSSL and Go.
@@ -27,11 +26,4 @@ pub(crate) fn default_cas() -> Result<Vec<u8>, String> {
         return Err("https requires --ca-file: the system has no list of trusted CAs".into());
     }
     Ok(bundles.join(&b'\n'))
-}
-
-/// The CAs for nsqds if none are configured. Most nsqds use no TLS, so a system without usable CAs is no error.
-pub(crate) fn default_cas_for_nsqds() -> Option<Vec<u8>> {
-    default_cas()
-        .ok()
-        .filter(|all| tls::cli_client_config(Some(all), None).is_ok())
 }

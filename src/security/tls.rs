@@ -13,7 +13,7 @@
 //! | peers: not valid for this member's host | warning | error, unless the previous one was not either |
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
@@ -23,14 +23,14 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, RootCertStore, ServerConfig,
-    SupportedProtocolVersion,
+    CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, ServerConfig, SupportedProtocolVersion,
 };
 
 use crate::security::chain::Expiries;
 use crate::security::describe::describe_own_error;
-use crate::security::pem::{Authorities, Identity, ca_file_error, parse_certificates};
+use crate::security::pem::{Authorities, Identity, TrustedCas};
 use crate::security::reload::Loaded;
+use crate::security::system_cas::default_cas;
 use crate::security::verifiers::{CommandVerifier, LocalClientVerifier, TrustedServers};
 use crate::security::x509::check_validity;
 
@@ -259,24 +259,28 @@ pub(crate) fn cli_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
 ) -> Result<ClientConfig, String> {
-    let certificates = ca_file.map(parse_certificates).transpose();
-    let (certificates, _) = certificates.map_err(ca_file_error)?.unwrap_or_default();
-    let mut roots = RootCertStore::empty();
-    // The system's list may have old certificates that cannot be parsed.
-    roots.add_parsable_certificates(certificates.iter().cloned());
-    if ca_file.is_some() && roots.is_empty() {
-        return Err(ca_file_error("it has no valid certificate".into()));
-    }
-    let trusted = TrustedServers::IssuedBy {
-        roots,
-        certificates,
+    let cas = ca_file.map_or(Ok(TrustedCas::none()), TrustedCas::parse)?;
+    build_cli_client(TrustedServers::IssuedBy(cas), identity)
+}
+
+/// Builds the configuration for requests to nsqds. Without a CA file, it trusts the system's CAs, if there are any.
+pub(crate) fn nsqd_client_config(
+    ca_file: Option<&[u8]>,
+    identity: Option<IdentityFiles>,
+) -> Result<ClientConfig, String> {
+    let trusted = match ca_file {
+        Some(file) => TrustedServers::IssuedBy(TrustedCas::parse(file)?),
+        None => TrustedServers::IssuedBySystem {
+            bundle: default_cas().unwrap_or_default(),
+            parsed: OnceLock::new(),
+        },
     };
     build_cli_client(trusted, identity)
 }
 
 /// Builds the configuration for a member's requests to nsqds, from the CAs and from an optional certificate with its key.
 /// Also returns when that certificate expires.
-pub(super) fn nsqd_client_config(
+pub(super) fn repair_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
     now: UnixTime,
@@ -289,7 +293,7 @@ pub(super) fn nsqd_client_config(
     }
     Ok(Loaded {
         expiries,
-        ..Loaded::new(cli_client_config(ca_file, identity)?)
+        ..Loaded::new(nsqd_client_config(ca_file, identity)?)
     })
 }
 

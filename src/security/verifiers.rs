@@ -1,6 +1,6 @@
 //! Decides which certificates are accepted in the cases for which the verifiers of rustls do not suffice.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -8,8 +8,9 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
+use crate::security::pem::TrustedCas;
 use crate::security::x509::check_validity;
 
 /// The servers that a command accepts.
@@ -17,13 +18,31 @@ use crate::security::x509::check_validity;
 pub(super) enum TrustedServers {
     /// Those whose certificate was issued by one of these certificates, or is one of them, as in Go and curl. rustls
     /// alone refuses the self-signed certificate of `openssl req -x509`, because that is marked as a CA.
-    IssuedBy {
-        roots: RootCertStore,
-        certificates: Vec<CertificateDer<'static>>,
+    IssuedBy(TrustedCas),
+    /// The same for the system's CAs. Most nsqds use no TLS, so the long list is parsed only at the first handshake.
+    IssuedBySystem {
+        bundle: Vec<u8>,
+        parsed: OnceLock<TrustedCas>,
     },
     /// Any server. This is for a probe of the member on this machine, which sends nothing confidential. That member may
     /// have kept another certificate than the one in its file.
     Any,
+}
+
+impl TrustedServers {
+    /// Returns `None` if any server is accepted.
+    fn cas(&self) -> Option<&TrustedCas> {
+        match self {
+            TrustedServers::IssuedBy(cas) => Some(cas),
+            // Without usable CAs, the handshake fails for an unknown issuer.
+            TrustedServers::IssuedBySystem { bundle, parsed } => {
+                Some(parsed.get_or_init(|| {
+                    TrustedCas::parse(bundle).unwrap_or_else(|_| TrustedCas::none())
+                }))
+            }
+            TrustedServers::Any => None,
+        }
+    }
 }
 
 /// Verifies the servers that a command talks to.
@@ -42,10 +61,10 @@ impl ServerCertVerifier for CommandVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let TrustedServers::IssuedBy {
+        if let Some(TrustedCas {
             roots,
             certificates,
-        } = &self.trusted
+        }) = self.trusted.cas()
         {
             let parsed = ParsedCertificate::try_from(presented)?;
             if certificates.contains(presented) {

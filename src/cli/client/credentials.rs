@@ -10,7 +10,7 @@ use crate::config::{
     CA_FILE_VAR, CERT_FILE_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
     NSQD_KEY_FILE_VAR,
 };
-use crate::security::system_cas::{default_cas, default_cas_for_nsqds};
+use crate::security::system_cas::default_cas;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
 
@@ -82,14 +82,13 @@ impl NsqdTlsArgs {
             self.nsqd_ca_file.as_deref(),
             NSQD_CA_FILE_VAR,
         )?;
-        let ca = ca.or_else(default_cas_for_nsqds);
         let certificate = self.nsqd_cert_file.as_deref();
         let key = self.nsqd_key_file.as_deref();
         let identity = with_key(
             read_named_file("--nsqd-cert-file", certificate, NSQD_CERT_FILE_VAR)?,
             || read_named_file("--nsqd-key-file", key.or(certificate), NSQD_KEY_FILE_VAR),
         )?;
-        tls::cli_client_config(ca.as_deref(), identity)
+        tls::nsqd_client_config(ca.as_deref(), identity)
     }
 }
 
