@@ -126,6 +126,15 @@ impl<'a> Record<'a> {
             && kind.is_some_and(|kind| (KIND_LEGACY_ENTRY..=KIND_SYNCED).contains(kind))
     }
 
+    /// Whether [`looks_like_record`](Self::looks_like_record) may hold at any of the first `count` offsets. Searching for
+    /// single bytes is much faster than trying each offset, and rules out long runs of zeros or of text.
+    pub(super) fn may_start_within(data: &[u8], count: usize) -> bool {
+        let head = data.get(..count + PREFIX_BYTES).unwrap_or(data);
+        let [max_first_byte, ..] = u32::try_from(data.len()).unwrap_or(u32::MAX).to_be_bytes();
+        (0..=max_first_byte).any(|byte| head.contains(&byte))
+            && (KIND_LEGACY_ENTRY..=KIND_SYNCED).any(|kind| head.contains(&kind))
+    }
+
     /// Decodes the record at the start of `data`, which was read from `position`. Returns the record and its length, or
     /// `None` if the segment ends here.
     pub(super) fn decode(

@@ -14,6 +14,9 @@ use crate::wal::state::{EntryLocation, LogState, SegmentLocation};
 /// Segments are preallocated with megabytes of zeros, which are skipped in blocks.
 const ZERO_BLOCK: [u8; 1024] = [0; 1024];
 
+/// How many offsets the search for a record can rule out at once.
+const SEARCH_BLOCK_BYTES: usize = 1024;
+
 /// The result of replaying a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ReplayResult {
@@ -110,12 +113,16 @@ fn len_without_trailing_zeros(mut data: &[u8]) -> usize {
 
 /// The first intact record that starts at one of these offsets, which may be in the middle of damage. Checksums cover
 /// the position, so data inside an entry is not mistaken for a record.
-fn next_record(
-    segment: u64,
-    data: &[u8],
-    mut offsets: Range<usize>,
-) -> Option<(usize, Record<'_>)> {
-    offsets.find_map(|offset| {
+fn next_record(segment: u64, data: &[u8], offsets: Range<usize>) -> Option<(usize, Record<'_>)> {
+    let may_have_record =
+        |start: &usize| Record::may_start_within(&data[*start..], SEARCH_BLOCK_BYTES);
+    let blocks = offsets
+        .clone()
+        .step_by(SEARCH_BLOCK_BYTES)
+        .filter(may_have_record);
+    let mut candidates =
+        blocks.flat_map(|start| start..offsets.end.min(start + SEARCH_BLOCK_BYTES));
+    candidates.find_map(|offset| {
         let data = &data[offset..];
         let position = Position::new(segment, offset);
         match Record::looks_like_record(data).then(|| Record::decode(position, data)) {
@@ -453,5 +460,18 @@ mod tests {
         assert_eq!(repair(1, &[&first, &second]), None);
         // The tail of the last segment may be torn if it was not durable yet.
         assert_eq!(repair(0, &[&first]), Some((0, vec![0])));
+    }
+
+    #[test]
+    fn a_record_is_found_at_any_offset_around_the_end_of_a_skipped_block() {
+        let record = Record::Synced { up_to: 7 };
+        for offset in 2 * SEARCH_BLOCK_BYTES - 20..2 * SEARCH_BLOCK_BYTES + 20 {
+            for filler in [0, 6, 0xA5] {
+                let mut data = vec![filler; offset];
+                record.encode(Position::new(1, offset), &mut data);
+                assert_eq!(next_record(1, &data, 0..data.len()), Some((offset, record)));
+                assert_eq!(next_record(1, &data, 0..offset), None);
+            }
+        }
     }
 }
