@@ -175,6 +175,7 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn members_that_announce_one_address_cannot_be_added_to_nsqds() {
     let mut cluster = Cluster::prepare(3, &[]);
     let port = cluster.members[0].tcp_port;

@@ -476,6 +476,7 @@ fn history(random: &mut Random) -> Vec<Step> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn declared_channels_get_every_message_and_deleted_ones_stay_deleted() {
     let (Some(nsqd), Some(tail)) = (find_program("nsqd"), find_program("nsq_tail")) else {
         return;

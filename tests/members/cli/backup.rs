@@ -30,6 +30,7 @@ fn a_bad_download_does_not_replace_a_backup_or_pass_verification() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 fn a_full_disk_fails_the_backup() {
     let port = serve(|_, _| BACKUP);
     let mut backup = program_command(&["backup", "-", &format!("--endpoints=127.0.0.1:{port}")]);

@@ -407,8 +407,10 @@ fn flags_that_cannot_take_effect_are_refused() {
 
 #[test]
 fn first_and_renewed_certificates_pass_strict_verification() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        return skip("install openssl");
+    let version = Command::new("openssl").arg("version").output();
+    // The LibreSSL of macOS has other options.
+    if !version.is_ok_and(|version| version.stdout.starts_with(b"OpenSSL")) {
+        return skip("install OpenSSL");
     }
     let dir = new_cluster();
     let verify_all = || {

@@ -92,7 +92,7 @@ fn downtime_of_the_cluster_does_not_count_towards_the_retention() {
 /// learn of it.
 #[test]
 #[ignore = "run by tests/run long"]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the memory limit")]
+#[cfg(target_os = "linux")] // Other systems have no memory limit.
 fn no_name_is_removed_while_any_member_is_read_only() {
     play_idle(|world, healthy, [full, other]| {
         world.start_with(healthy, set_retention);
