@@ -1,6 +1,8 @@
 //! Checks the plan of a test cluster against this machine, and stores it in the data path for the next start.
 
+use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::cli::commands::dev::plan::{ClusterLayout, ClusterPlan, member_name};
 use crate::cli::commands::dev::{DevCommand, HOST};
@@ -8,6 +10,9 @@ use crate::config::{self, Invocation};
 use crate::error::{CliError, Error, FailureKind};
 use crate::net::listen;
 use crate::text::typing_mistakes::check_new_data_path;
+
+/// Loopback responds at once, unless a firewall drops the packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The file in the data path that stores the first port. Members record each other's addresses, so
 /// a cluster must be started on the same ports again.
@@ -56,7 +61,7 @@ impl ClusterPlan {
             ];
             let used = if self.credentials.is_some() { 4 } else { 3 };
             for (port, purpose) in ports.into_iter().take(used) {
-                if let Err(Error::Listen { reason, .. }) = listen::bind(&format!("{HOST}:{port}")) {
+                if let Err(reason) = check_port(port) {
                     in_use.push(format!("{port} ({} {purpose}: {reason})", member.name));
                 }
             }
@@ -96,6 +101,22 @@ impl ClusterLayout {
             base_port,
         })
     }
+}
+
+fn check_port(port: u16) -> Result<(), String> {
+    let address = format!("{HOST}:{port}");
+    if let Err(Error::Listen { reason, .. }) = listen::bind(&address) {
+        return Err(reason);
+    }
+    // macOS allows that bind beside a listener on all addresses, whose local clients a member would then take away.
+    let connect = |address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+    if address
+        .parse()
+        .is_ok_and(|address| connect(address).is_ok())
+    {
+        return Err("another process accepts connections there".into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
