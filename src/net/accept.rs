@@ -731,4 +731,26 @@ mod tests {
             [("displaced", 2), ("refused", 1)]
         );
     }
+
+    #[test]
+    fn the_budget_for_waiting_refills_once_in_each_period() {
+        let (start, half) = (Instant::now(), IDLE_WAIT_PERIOD / 2);
+        let mut budget = IdleWaitBudget {
+            period_start: start,
+            spent: Duration::ZERO,
+        };
+        for period in 0..3 {
+            let now = start + period * IDLE_WAIT_PERIOD;
+            assert_eq!(budget.remaining(now), half);
+            budget.spent += half;
+            assert_eq!(budget.remaining(now + half), Duration::ZERO);
+        }
+    }
+
+    #[test]
+    fn borrowed_slots_do_not_raise_the_limit_above_the_maximum() {
+        let http = ConnectionLimiter::new("HTTP", MAX_CONNECTIONS_PER_INTERFACE - 1);
+        let _tcp = lender(2, &http);
+        assert_eq!(http.limit(), MAX_CONNECTIONS_PER_INTERFACE);
+    }
 }

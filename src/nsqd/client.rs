@@ -591,4 +591,25 @@ mod tests {
         assert_eq!(try_addresses(&addresses, echo).await, Ok(addresses[1]));
         try_addresses(&addresses[..1], echo).await.unwrap_err();
     }
+
+    #[tokio::test]
+    async fn only_a_response_without_the_uptime_makes_the_age_unknown() {
+        for (status, body, expected) in [
+            (200, "uptime 7s", Ok(Some(Duration::from_secs(7)))),
+            (200, "nsqd", Ok(None)),
+            (200, "a body above the limit", Ok(None)),
+            (500, "", Err(())),
+            (503, "", Err(())),
+        ] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let response = (hyper::StatusCode::from_u16(status).unwrap(), body);
+            tokio::spawn(
+                axum::serve(listener, axum::Router::new().fallback(response)).into_future(),
+            );
+            let tls = crate::security::tls::cli_client_config(None, None).unwrap();
+            let client = NsqdClient::new(address, format!("http://{address}"), &tls);
+            assert_eq!(client.uptime("orders", 16).await.map_err(drop), expected);
+        }
+    }
 }

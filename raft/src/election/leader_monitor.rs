@@ -84,8 +84,7 @@ impl LeaderMonitor {
                     (reason, faster)
                 }
             };
-            // A leader without a quorum is not known to be worse than the others.
-            if action != LeaderAction::Resign(Reason::NoQuorum) {
+            if action.lowers_priority() {
                 step_down.lower_priority_for(LOW_PRIORITY_PERIOD);
             }
             let is_logged = warnings.allows(&format!("{} {reason}", view.term()));
@@ -95,7 +94,7 @@ impl LeaderMonitor {
             let is_replaced = tokio::select! {
                 biased;
                 is_replaced = self.transfer.step_down(successor) => is_replaced,
-                () = self.wait_until_best_connected(), if action == LeaderAction::Resign(Reason::PoorLinks) => false,
+                () = self.wait_until_best_connected(), if action.ends_once_best_connected() => false,
             };
             if !is_replaced && is_logged {
                 tracing::warn!("no other member has taken over: continuing as leader");

@@ -80,6 +80,18 @@ pub(crate) enum LeaderAction {
     Resign(Reason),
 }
 
+impl LeaderAction {
+    /// Whether the leader campaigns last after this step-down. Without a quorum, it is not known to be worse than the others.
+    pub(crate) fn lowers_priority(self) -> bool {
+        self != LeaderAction::Resign(Reason::NoQuorum)
+    }
+
+    /// Whether this step-down ends early if no other voter is better connected. Good links cure no other reason.
+    pub(crate) fn ends_once_best_connected(self) -> bool {
+        self == LeaderAction::Resign(Reason::PoorLinks)
+    }
+}
+
 /// Why a leader goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Reason {
@@ -342,5 +354,17 @@ mod tests {
     fn a_leader_steps_down_only_for_a_clearly_faster_voter() {
         assert!(is_clearly_faster(0, 2) && is_clearly_faster(1, 5) && is_clearly_faster(10, 16));
         assert!(!is_clearly_faster(0, 1) && !is_clearly_faster(1, 4) && !is_clearly_faster(10, 15));
+    }
+
+    #[test]
+    fn only_a_step_down_for_poor_links_ends_early_and_only_a_lost_quorum_keeps_the_priority() {
+        for (action, ends_early, lowers_priority) in [
+            (LeaderAction::Resign(Reason::PoorLinks), true, true),
+            (LeaderAction::Resign(Reason::NoQuorum), false, false),
+            (LeaderAction::Probe(Duration::ZERO), false, true),
+        ] {
+            assert_eq!(action.ends_once_best_connected(), ends_early, "{action:?}");
+            assert_eq!(action.lowers_priority(), lowers_priority, "{action:?}");
+        }
     }
 }

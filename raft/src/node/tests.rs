@@ -441,3 +441,19 @@ fn a_member_that_has_lost_its_log_and_its_votes_does_not_start() {
         assert!(error.contains("neither its log nor its votes"), "{error}");
     });
 }
+
+#[test]
+fn openraft_gets_the_capped_heartbeat_interval() {
+    let (dir, millis) = (TempDir::new().unwrap(), Duration::from_millis);
+    for (configured, lease, expected) in [(100, 1_000, 100), (5_000, 60_000, 500), (400, 900, 300)]
+    {
+        let config = MemberConfig {
+            heartbeat_interval: millis(configured),
+            election_timeout: millis(lease / 2)..millis(lease),
+            ..config(&dir)
+        };
+        let openraft = config.openraft_config().unwrap();
+        assert_eq!(openraft.heartbeat_interval, expected);
+        assert_eq!(openraft.election_timeout_max, lease);
+    }
+}

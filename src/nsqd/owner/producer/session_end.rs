@@ -6,6 +6,8 @@
 //! | `ByNsqd` | `Reconnected` | | |
 //! | `ByMember` | `None` | | |
 //! | `Reconnected` | stays | `ByNsqd` or `ByMember` | `None` |
+//!
+//! The end of a session that is not the last leads to `None`.
 
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 

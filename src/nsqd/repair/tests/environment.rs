@@ -141,11 +141,17 @@ impl SimulatedClient {
     ) -> Result<T, NsqdError> {
         let world = &self.environment.world;
         let latency = world.state().latency();
-        world.state().nsqds[self.nsqd].requests.push(request);
+        world.state().nsqds[self.nsqd]
+            .requests
+            .push(request.clone());
         sleep(latency).await;
         let response = match &mut world.state().nsqds[self.nsqd] {
             nsqd if nsqd.restarts != self.restarts => Err(connection_refused()),
             nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
+            nsqd if matches!(nsqd.fault, Fault::RefusesOnce(refused) if refused == request) => {
+                nsqd.fault = Fault::None;
+                Err(connection_refused())
+            }
             nsqd => serve(nsqd),
         };
         world.wake();

@@ -17,6 +17,8 @@ pub(super) enum Fault {
     None,
     Hangs,
     RefusesCreations,
+    /// The next request with this text fails.
+    RefusesOnce(&'static str),
     /// A pause arrives two seconds after its timeout.
     DelaysPauses,
     /// The first creation works, and later ones hang.

@@ -457,6 +457,21 @@ async fn a_listed_nsqd_stays_listed_and_gets_channels_only_if_it_has_restarted()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restarted_nsqd_is_repaired_although_a_read_has_failed_once() {
+    for request in ["uptime", "stats orders"] {
+        let world = World::start(0, "");
+        let nsqd = start_waiting_nsqd(&world).await;
+        world.restart_member(0, Duration::ZERO).await;
+        world.state().nsqds[nsqd].restart();
+        world.state().nsqds[nsqd].fault = Fault::RefusesOnce(request);
+        world.reconnect_to(nsqd, 0);
+        world.run_for(20_000).await;
+        assert_eq!(world.state().nsqds[nsqd].fault, Fault::None, "{request}");
+        assert_no_message_is_missed(&world, nsqd);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_visit_does_not_make_a_listed_topic_new() {
     let world = World::start(0, "");
     let nsqd = start_waiting_nsqd(&world).await;
