@@ -1,13 +1,13 @@
 //! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
-//! `query` asks the members, and `probe` visits the nsqds. They fill a `survey`, which `findings` (PURE) evaluates.
+//! `query` asks the members, and `probe` visits the nsqds. They fill the `evidence`, which `findings` (PURE) evaluates.
 //! `summary` (PURE) condenses the findings into a text.
 
+mod evidence;
 mod findings;
 mod probe;
 mod query;
 mod summary;
-mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,10 +21,10 @@ use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{OutputFormat, join_some, pluralize, print_note, print_result};
 use crate::error::CliError;
+use evidence::{Evidence, ProbeResult, SurveyedNsqd};
 use findings::{Finding, diagnose, queues, repairs};
 use query::{RESPONSE_TIMEOUT, survey_cluster};
 use summary::{Group, group_by_kind, summarize};
-use survey::{ProbeResult, Survey, SurveyedNsqd};
 
 /// With the closing lines, these two limits fill a screen of 40 lines.
 const MAX_PROBLEM_LINES: usize = 28;
@@ -108,34 +108,34 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     let client = doctor.client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
     let fleet = Fleet::new(&client, &doctor.nsqd_tls_args)?;
     let topic = doctor.topic.as_deref();
-    let mut survey = survey_cluster(&client, &doctor.client_args, topic).await?;
+    let mut evidence = survey_cluster(&client, &doctor.client_args, topic).await?;
     let ((), on_nsqds) = tokio::join!(
-        probe::probe_all(&fleet, &mut survey.nsqds),
+        probe::probe_all(&fleet, &mut evidence.nsqds),
         probe::survey_queues(&fleet, topic)
     );
     let on_nsqds = on_nsqds.unwrap_or_else(|reason| {
         let skipped = format!("cannot check the queues of the nsqds: {reason}");
-        survey.skipped_checks.push(skipped);
+        evidence.skipped_checks.push(skipped);
         FleetSurvey::default()
     });
-    let mut findings = diagnose(&survey);
+    let mut findings = diagnose(&evidence);
     let mut warnings = Vec::new();
     // The address of a machine that is being swapped is dead only for a moment.
-    if !survey.is_swapping() {
-        warnings.extend(queues::check_lookupds(&survey.nsqds));
+    if !evidence.is_swapping() {
+        warnings.extend(queues::check_lookupds(&evidence.nsqds));
     }
-    findings.extend(repairs::check_unreachable(&survey));
-    warnings.extend(repairs::check_settings(&survey));
-    warnings.extend(repairs::check_other_lookupds(&survey));
+    findings.extend(repairs::check_unreachable(&evidence));
+    warnings.extend(repairs::check_settings(&evidence));
+    warnings.extend(repairs::check_other_lookupds(&evidence));
     for (nsqd, stats) in &on_nsqds.reports {
         warnings.extend(queues::check_health(nsqd, stats));
     }
     let mut found_queues = on_nsqds.queues();
     for queue in &mut found_queues {
         // A hidden nsqd was not asked, and may have the channel.
-        queue.gets_no_messages &= survey.hidden.is_empty();
+        queue.gets_no_messages &= evidence.hidden.is_empty();
     }
-    warnings.extend(repairs::take_waiting_topics(&survey, &mut found_queues));
+    warnings.extend(repairs::take_waiting_topics(&evidence, &mut found_queues));
     warnings.extend(
         found_queues
             .iter()
@@ -144,7 +144,7 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     for queue in found_queues {
         queues::check_queue(
             &queue,
-            repairs::has_repairs(&survey),
+            repairs::has_repairs(&evidence),
             &mut findings,
             &mut warnings,
         );
@@ -152,10 +152,10 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
     for (nsqd, gaps) in on_nsqds.unconfirmed_gaps() {
         findings.extend(queues::check_unconfirmed_gaps(nsqd, gaps));
     }
-    let notes = collect_notes(&survey, on_nsqds.failures, !findings.is_empty());
+    let notes = collect_notes(&evidence, on_nsqds.failures, !findings.is_empty());
     report(
         doctor.client_args.output,
-        &survey,
+        &evidence,
         &findings,
         &warnings,
         notes,
@@ -164,12 +164,12 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
 
 fn report(
     output: OutputFormat,
-    survey: &Survey,
+    evidence: &Evidence,
     findings: &[Finding],
     warnings: &[Finding],
     notes: Vec<Vec<String>>,
 ) -> Result<(), CliError> {
-    let notices: BTreeSet<String> = survey
+    let notices: BTreeSet<String> = evidence
         .reports()
         .flat_map(|report| report.notices.clone())
         .collect();
@@ -178,7 +178,7 @@ fn report(
         .cloned()
         .chain(warnings.iter().map(Finding::to_sentences))
         .collect();
-    let checked = describe_checked(survey);
+    let checked = describe_checked(evidence);
     let json_result = json!({ "checked": checked, "findings": findings, "warnings": sentences });
 
     // Notices have no kinds, but many certificates must not crowd out a wrong clock.
@@ -205,7 +205,7 @@ fn report(
         );
     }
     if findings.is_empty() {
-        lines.push(describe_success(survey, !warnings.is_empty()));
+        lines.push(describe_success(evidence, !warnings.is_empty()));
     }
     print_result(output, &json_result, &(lines.join("\n") + "\n"))?;
     for line in notes.lines {
@@ -220,9 +220,9 @@ fn report(
     )))
 }
 
-fn describe_success(survey: &Survey, has_warnings: bool) -> String {
-    let checked = describe_checked(survey);
-    if survey.nsqds.is_empty() {
+fn describe_success(evidence: &Evidence, has_warnings: bool) -> String {
+    let checked = describe_checked(evidence);
+    if evidence.nsqds.is_empty() {
         return format!(
             "no nsqd is registered: checked {checked}\n  If an nsqd is running, check its --lookupd-tcp-address and --broadcast-address, and its log."
         );
@@ -234,12 +234,12 @@ fn describe_success(survey: &Survey, has_warnings: bool) -> String {
 /// Returns the remarks for standard error, with one list for each kind. `failures` has the nsqds that have not reported
 /// their queues, each with the reason.
 fn collect_notes(
-    survey: &Survey,
+    evidence: &Evidence,
     mut failures: BTreeMap<String, String>,
     has_findings: bool,
 ) -> Vec<Vec<String>> {
     // A failed probe is a finding already.
-    for nsqd in &survey.nsqds {
+    for nsqd in &evidence.nsqds {
         if nsqd
             .probe
             .as_ref()
@@ -251,7 +251,7 @@ fn collect_notes(
     let failures = failures
         .iter()
         .map(|(nsqd, reason)| format!("cannot check the queues of {nsqd}: {reason}"));
-    let refusals = survey
+    let refusals = evidence
         .reports()
         .filter(|member| member.refused_connections > 0)
         .map(|member| {
@@ -262,14 +262,14 @@ fn collect_notes(
             )
         });
     let mut notes = vec![
-        survey.skipped_checks.clone(),
+        evidence.skipped_checks.clone(),
         failures.collect(),
         refusals.collect(),
-        Vec::from_iter(repairs::note(survey)),
+        Vec::from_iter(repairs::note(evidence)),
     ];
     if !has_findings {
-        notes.push(tombstone_notes(survey));
-        let unused = survey.unused_members().join(" or ");
+        notes.push(tombstone_notes(evidence));
+        let unused = evidence.unused_members().join(" or ");
         if !unused.is_empty() {
             notes.push(vec![format!(
                 "no nsqd is connected to {unused}; to use every member, run raftlookupd nsqds update"
@@ -281,23 +281,23 @@ fn collect_notes(
 
 /// Names the nsqds that a tombstone hides. That is how a topic is drained, so it is not a finding while the topic has
 /// other nsqds.
-fn tombstone_notes(survey: &Survey) -> Vec<String> {
+fn tombstone_notes(evidence: &Evidence) -> Vec<String> {
     let note = |nsqd: &SurveyedNsqd| {
         let tombstones = nsqd.tombstones.iter();
-        let hidden = tombstones.filter(|(topic, is_hidden)| **is_hidden && survey.covers(topic));
+        let hidden = tombstones.filter(|(topic, is_hidden)| **is_hidden && evidence.covers(topic));
         let topics: Vec<_> = hidden.map(|(topic, _)| topic).collect();
         let topics = join_some(&topics, topics.len());
         let address = nsqd.address();
         (!topics.is_empty())
             .then(|| format!("a tombstone hides {address} from new consumers of {topics}"))
     };
-    survey.nsqds.iter().filter_map(note).collect()
+    evidence.nsqds.iter().filter_map(note).collect()
 }
 
-fn describe_checked(survey: &Survey) -> String {
-    let members = pluralize(survey.reports().count(), "member");
-    let probed = survey.nsqds.iter().flat_map(|nsqd| &nsqd.probe).count();
-    let nsqds = match survey.nsqds.len() {
+fn describe_checked(evidence: &Evidence) -> String {
+    let members = pluralize(evidence.reports().count(), "member");
+    let probed = evidence.nsqds.iter().flat_map(|nsqd| &nsqd.probe).count();
+    let nsqds = match evidence.nsqds.len() {
         all if all == probed => pluralize(all, "nsqd"),
         all => format!("{probed} of {all} nsqds"),
     };
@@ -308,25 +308,25 @@ fn describe_checked(survey: &Survey) -> String {
 mod tests {
     use super::*;
 
-    fn survey(topic: Option<&str>) -> Survey {
+    fn evidence(topic: Option<&str>) -> Evidence {
         let nsqd = SurveyedNsqd {
             host: "h1".into(),
             tcp_port: 4150,
             tombstones: [("mails".into(), false), ("orders".into(), true)].into(),
             ..SurveyedNsqd::default()
         };
-        Survey {
+        Evidence {
             topic: topic.map(String::from),
             nsqds: vec![nsqd],
-            ..Survey::default()
+            ..Evidence::default()
         }
     }
 
     #[test]
     fn an_nsqd_that_is_hidden_for_a_checked_topic_is_noted() {
         let note = ["a tombstone hides h1:4150 from new consumers of orders"];
-        assert_eq!(tombstone_notes(&survey(None)), note);
-        assert_eq!(tombstone_notes(&survey(Some("orders"))), note);
-        assert_eq!(tombstone_notes(&survey(Some("mails"))), [""; 0]);
+        assert_eq!(tombstone_notes(&evidence(None)), note);
+        assert_eq!(tombstone_notes(&evidence(Some("orders"))), note);
+        assert_eq!(tombstone_notes(&evidence(Some("mails"))), [""; 0]);
     }
 }

@@ -10,7 +10,7 @@ pub(super) mod repairs;
 
 use serde::Serialize;
 
-use super::survey::Survey;
+use super::evidence::Evidence;
 use crate::cli::output::join_some;
 
 /// Something that is wrong, and what to do.
@@ -58,11 +58,11 @@ impl Finding {
 }
 
 /// Returns the findings, those about members first.
-pub(super) fn diagnose(survey: &Survey) -> Vec<Finding> {
+pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut findings = Vec::new();
-    members::check(survey, &mut findings);
-    names::check(survey, &mut findings);
-    nsqds::check(survey, &mut findings);
+    members::check(evidence, &mut findings);
+    names::check(evidence, &mut findings);
+    nsqds::check(evidence, &mut findings);
     findings
 }
 
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::api::Producer;
-    use crate::cli::commands::doctor::survey::{
+    use crate::cli::commands::doctor::evidence::{
         ChannelsError, MemberReport, ProbeResult, SurveyedMember, SurveyedNsqd,
     };
     use crate::cli::fleet::lookupds::LookupdEntry;
@@ -97,12 +97,12 @@ mod tests {
         }
     }
 
-    fn healthy_survey() -> Survey {
+    fn healthy_evidence() -> Evidence {
         let member = |name: &str| SurveyedMember {
             endpoint: format!("http://{name}:4161"),
             report: Ok(report(name)),
         };
-        Survey {
+        Evidence {
             members: vec![member("a"), member("b")],
             topic: None,
             topics: vec!["orders".into(), "mails".into()],
@@ -123,12 +123,12 @@ mod tests {
         }
     }
 
-    /// Modifies a healthy survey, and checks the kinds of the findings, which the help must list.
+    /// Modifies the evidence of a healthy site, and checks the kinds of the findings, which the help must list.
     #[track_caller]
-    fn assert_finds(expected: &[&str], change: impl FnOnce(&mut Survey)) {
-        let mut survey = healthy_survey();
-        change(&mut survey);
-        let kinds: Vec<_> = diagnose(&survey).iter().map(|one| one.kind).collect();
+    fn assert_finds(expected: &[&str], change: impl FnOnce(&mut Evidence)) {
+        let mut evidence = healthy_evidence();
+        change(&mut evidence);
+        let kinds: Vec<_> = diagnose(&evidence).iter().map(|one| one.kind).collect();
         assert_eq!(kinds, expected);
         for kind in kinds {
             let entry = format!("\n  {kind} ");
@@ -139,14 +139,14 @@ mod tests {
         }
     }
 
-    fn report_of(survey: &mut Survey, member: usize) -> &mut MemberReport {
-        survey.members[member].report.as_mut().unwrap()
+    fn report_of(evidence: &mut Evidence, member: usize) -> &mut MemberReport {
+        evidence.members[member].report.as_mut().unwrap()
     }
 
     #[test]
     fn nothing_is_wrong_with_a_healthy_cluster() {
         assert_finds(&[], |_| {});
-        assert_finds(&[], |survey| survey.nsqds[0].probe = None);
+        assert_finds(&[], |evidence| evidence.nsqds[0].probe = None);
     }
 
     #[test]
@@ -155,20 +155,20 @@ mod tests {
             ("3 is down for 900 ms: help", "3 is down for 1.2 s: help", 1),
             ("3 is down for 4.2 s", "4 is down for 4.2 s", 2),
         ] {
-            assert_finds(&vec!["cluster"; count], |survey| {
-                report_of(survey, 0).problems.push(first.into());
-                report_of(survey, 1).problems.push(second.into());
+            assert_finds(&vec!["cluster"; count], |evidence| {
+                report_of(evidence, 0).problems.push(first.into());
+                report_of(evidence, 1).problems.push(second.into());
             });
         }
     }
 
     #[test]
     fn member_problems_are_found() {
-        assert_finds(&["member-silent"], |survey| {
-            survey.members[1].report = Err("refused".into());
+        assert_finds(&["member-silent"], |evidence| {
+            evidence.members[1].report = Err("refused".into());
         });
         let check = |expected: &[&str], change: fn(&mut MemberReport)| {
-            assert_finds(expected, |survey| change(report_of(survey, 1)));
+            assert_finds(expected, |evidence| change(report_of(evidence, 1)));
         };
         check(&["members-unasked"], |b| b.member_names.push("c".into()));
         check(&["members-differ"], |b| b.cluster_id = "2f".into());
@@ -189,14 +189,14 @@ mod tests {
     #[test]
     fn a_swap_in_place_gets_no_advice_that_would_break_it() {
         // a has the ports of its nsqlookupd, and b does not have them yet.
-        let mut survey = healthy_survey();
-        survey.nsqds[0].members = Some(["a".into()].into());
-        survey.hidden = [("nsqd2:4150".into(), vec!["c".into()])].into();
-        report_of(&mut survey, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
-        let b = report_of(&mut survey, 1);
+        let mut evidence = healthy_evidence();
+        evidence.nsqds[0].members = Some(["a".into()].into());
+        evidence.hidden = [("nsqd2:4150".into(), vec!["c".into()])].into();
+        report_of(&mut evidence, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
+        let b = report_of(&mut evidence, 1);
         b.tcp_listen_address = Some("127.0.0.1:5160".into());
         b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
-        let text: String = diagnose(&survey)
+        let text: String = diagnose(&evidence)
             .iter()
             .map(Finding::to_sentences)
             .collect();
@@ -204,18 +204,18 @@ mod tests {
         for harmful in ["--broadcast-address", "nsqds update"] {
             assert!(!text.contains(harmful), "{text}");
         }
-        assert_eq!(survey.unused_members(), [""; 0]);
+        assert_eq!(evidence.unused_members(), [""; 0]);
 
         // A member on loopback that has nsqds, or that announces loopback, serves its own machine.
-        survey.nsqds[0].members = Some(["b".into()].into());
-        assert!(!survey.is_swapping());
-        survey.nsqds[0].members = Some(["a".into()].into());
-        report_of(&mut survey, 1).http_address = "127.0.0.1:5161".into();
-        assert!(!survey.is_swapping());
+        evidence.nsqds[0].members = Some(["b".into()].into());
+        assert!(!evidence.is_swapping());
+        evidence.nsqds[0].members = Some(["a".into()].into());
+        report_of(&mut evidence, 1).http_address = "127.0.0.1:5161".into();
+        assert!(!evidence.is_swapping());
         // A proxy on its machine can serve the address that the member announces.
-        assert_finds(&[], |survey| {
-            survey.nsqds.clear();
-            report_of(survey, 1).tcp_listen_address = Some("127.0.0.1:5160".into());
+        assert_finds(&[], |evidence| {
+            evidence.nsqds.clear();
+            report_of(evidence, 1).tcp_listen_address = Some("127.0.0.1:5160".into());
         });
     }
 
@@ -229,29 +229,29 @@ mod tests {
             (ProbeResult::HttpUnreachable(reason()), "http-unreachable"),
             (ProbeResult::OtherNsqd(reason()), "another-nsqd"),
         ] {
-            assert_finds(&[kind], |survey| survey.nsqds[0].probe = Some(probe));
+            assert_finds(&[kind], |evidence| evidence.nsqds[0].probe = Some(probe));
         }
-        let local = |survey: &mut Survey| survey.nsqds[0].host = "127.0.0.1".into();
+        let local = |evidence: &mut Evidence| evidence.nsqds[0].host = "127.0.0.1".into();
         assert_finds(&["address-unusable"], local);
-        assert_finds(&["address-unusable"], |survey| {
-            local(survey);
-            survey.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
+        assert_finds(&["address-unusable"], |evidence| {
+            local(evidence);
+            evidence.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
         });
         // Everything runs on one machine.
-        assert_finds(&[], |survey| {
-            local(survey);
-            survey.nsqds[0].remote_members.clear();
-            report_of(survey, 0).http_address = "localhost:4161".into();
-            report_of(survey, 1).http_address = "localhost:4161".into();
+        assert_finds(&[], |evidence| {
+            local(evidence);
+            evidence.nsqds[0].remote_members.clear();
+            report_of(evidence, 0).http_address = "localhost:4161".into();
+            report_of(evidence, 1).http_address = "localhost:4161".into();
         });
     }
 
     #[test]
     fn a_container_id_is_recognised() {
-        let mut survey = healthy_survey();
-        survey.nsqds[0].host = "3f2a9c01b7de".into();
-        survey.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
-        assert!(diagnose(&survey)[0].problem.contains("id of a container"));
+        let mut evidence = healthy_evidence();
+        evidence.nsqds[0].host = "3f2a9c01b7de".into();
+        evidence.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
+        assert!(diagnose(&evidence)[0].problem.contains("id of a container"));
     }
 
     #[test]
@@ -261,11 +261,11 @@ mod tests {
             ("a:4160", "balancer:4161", &["one-member"]),
             ("balancer:4160", "balancer:4261", &["one-member"]),
         ] {
-            assert_finds(expected, |survey| {
-                report_of(survey, 0).http_address = "balancer:4161".into();
-                report_of(survey, 1).http_address = announced_by_b.into();
-                survey.nsqds[0].members = Some(["a".into()].into());
-                survey.nsqds[0].lookupds = vec![LookupdEntry {
+            assert_finds(expected, |evidence| {
+                report_of(evidence, 0).http_address = "balancer:4161".into();
+                report_of(evidence, 1).http_address = announced_by_b.into();
+                evidence.nsqds[0].members = Some(["a".into()].into());
+                evidence.nsqds[0].lookupds = vec![LookupdEntry {
                     address: dialled.into(),
                     member: None,
                     is_unreachable: false,
@@ -277,84 +277,85 @@ mod tests {
 
     #[test]
     fn nsqd_registration_problems_are_found() {
-        assert_finds(&["one-member"], |survey| {
-            assert!(survey.unused_members().is_empty());
-            survey.nsqds[0].members.as_mut().unwrap().remove("b");
-            assert_eq!(survey.unused_members(), ["b"]);
-            survey.topic = Some("orders".into());
-            assert!(survey.unused_members().is_empty());
+        assert_finds(&["one-member"], |evidence| {
+            assert!(evidence.unused_members().is_empty());
+            evidence.nsqds[0].members.as_mut().unwrap().remove("b");
+            assert_eq!(evidence.unused_members(), ["b"]);
+            evidence.topic = Some("orders".into());
+            assert!(evidence.unused_members().is_empty());
         });
-        assert_finds(&["no-member"], |survey| {
-            survey.nsqds[0].members = Some(BTreeSet::new());
+        assert_finds(&["no-member"], |evidence| {
+            evidence.nsqds[0].members = Some(BTreeSet::new());
         });
-        assert_finds(&[], |survey| survey.nsqds[0].members = None);
-        assert_finds(&["one-address"], |survey| {
-            survey.nsqds[0].origins.insert("10.0.0.8".into());
+        assert_finds(&[], |evidence| evidence.nsqds[0].members = None);
+        assert_finds(&["one-address"], |evidence| {
+            evidence.nsqds[0].origins.insert("10.0.0.8".into());
         });
-        assert_finds(&[], |survey| {
-            survey.nsqds[0].origins.insert("[fd00::7]".into());
+        assert_finds(&[], |evidence| {
+            evidence.nsqds[0].origins.insert("[fd00::7]".into());
         });
         let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
-        assert_finds(&["hidden"], |survey| survey.hidden = hidden.into());
+        assert_finds(&["hidden"], |evidence| evidence.hidden = hidden.into());
         let has_left_a = [("nsqd2:4150".into(), vec!["a".into(), "c".into()])];
-        assert_finds(&[], |survey| survey.hidden = has_left_a.into());
+        assert_finds(&[], |evidence| evidence.hidden = has_left_a.into());
     }
 
     #[test]
     fn a_topic_is_reported_if_all_its_nsqds_are_tombstoned() {
-        let hide =
-            |survey: &mut Survey| survey.nsqds[0].tombstones = [("orders".into(), true)].into();
+        let hide = |evidence: &mut Evidence| {
+            evidence.nsqds[0].tombstones = [("orders".into(), true)].into()
+        };
         assert_finds(&["tombstoned"], hide);
-        assert_finds(&[], |survey| {
-            survey.nsqds.push(survey.nsqds[0].clone());
-            hide(survey);
+        assert_finds(&[], |evidence| {
+            evidence.nsqds.push(evidence.nsqds[0].clone());
+            hide(evidence);
         });
-        assert_finds(&[], |survey| {
-            hide(survey);
-            survey.topic = Some("mails".into());
+        assert_finds(&[], |evidence| {
+            hide(evidence);
+            evidence.topic = Some("mails".into());
         });
     }
 
     #[test]
     fn unknown_and_similar_names_are_found() {
-        let add_similar = |survey: &mut Survey| survey.topics.push("Orders".into());
+        let add_similar = |evidence: &mut Evidence| evidence.topics.push("Orders".into());
         assert_finds(&["names-alike"], add_similar);
-        assert_finds(&[], |survey| {
-            add_similar(survey);
-            survey.topic = Some("mails".into());
+        assert_finds(&[], |evidence| {
+            add_similar(evidence);
+            evidence.topic = Some("mails".into());
         });
-        assert_finds(&["no-such-topic"], |survey| {
-            survey.topic = Some("order".into());
-            survey.nsqds.clear();
+        assert_finds(&["no-such-topic"], |evidence| {
+            evidence.topic = Some("order".into());
+            evidence.nsqds.clear();
         });
     }
 
     #[test]
     fn a_silent_endpoint_is_named_after_the_member_that_was_not_reached() {
-        let mut survey = healthy_survey();
-        survey.members[1].report = Err("refused".into());
+        let mut evidence = healthy_evidence();
+        evidence.members[1].report = Err("refused".into());
         let named = "does not respond (probably the member b): refused";
-        assert_eq!(diagnose(&survey)[0].problem, named);
-        report_of(&mut survey, 0).member_names.push("c".into());
-        assert_eq!(diagnose(&survey)[0].problem, "does not respond: refused");
+        assert_eq!(diagnose(&evidence)[0].problem, named);
+        report_of(&mut evidence, 0).member_names.push("c".into());
+        assert_eq!(diagnose(&evidence)[0].problem, "does not respond: refused");
     }
 
     #[test]
     fn the_problems_of_a_cluster_keep_the_order_of_their_report() {
-        let mut survey = healthy_survey();
-        survey.members.truncate(1);
+        let mut evidence = healthy_evidence();
+        evidence.members.truncate(1);
         let problems = ["b has not responded", "a has a full disk"];
-        report_of(&mut survey, 0).problems = problems.map(String::from).into();
-        assert_eq!(members::reported_problems(&survey), problems);
+        report_of(&mut evidence, 0).problems = problems.map(String::from).into();
+        assert_eq!(members::reported_problems(&evidence), problems);
     }
 
     #[test]
     fn differing_views_name_their_sources() {
-        let mut survey = healthy_survey();
-        report_of(&mut survey, 0).problems = vec!["full disk".into()];
-        report_of(&mut survey, 1).problems = vec!["full disk".into(), "no leader".into()];
+        let mut evidence = healthy_evidence();
+        report_of(&mut evidence, 0).problems = vec!["full disk".into()];
+        report_of(&mut evidence, 1).problems = vec!["full disk".into(), "no leader".into()];
         assert_eq!(
-            members::reported_problems(&survey),
+            members::reported_problems(&evidence),
             ["full disk", "according to b: no leader"]
         );
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::survey::{ProbeResult, SurveyedNsqd};
+use super::evidence::{ProbeResult, SurveyedNsqd};
 use crate::cli::fleet::lookupds::LookupdClassifier;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::FleetSurvey;
@@ -46,15 +46,15 @@ pub(super) async fn survey_queues(
     fleet: &Fleet<'_>,
     topic: Option<&str>,
 ) -> Result<FleetSurvey, String> {
-    let survey = async {
+    let evidence = async {
         // A stale registry would lack names that the nsqds have registered.
         fleet.cluster.check_quorum().await?;
         let selection = select(fleet.cluster.all_nsqds().await?, Purpose::Diagnose, &[])?;
         fleet.survey(&selection.to_visit, topic).await
     };
-    match timeout(TOTAL_TIMEOUT, survey).await {
+    match timeout(TOTAL_TIMEOUT, evidence).await {
         // Further lines repeat the cluster's problems, which are findings.
-        Ok(survey) => survey.map_err(|error| error.reason.lines().take(1).collect()),
+        Ok(evidence) => evidence.map_err(|error| error.reason.lines().take(1).collect()),
         Err(_) => Err("that takes more than a minute; see raftlookupd queues".into()),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::survey::{ChannelsError, MemberReport, Survey, SurveyedMember, SurveyedNsqd};
+use super::evidence::{ChannelsError, Evidence, MemberReport, SurveyedMember, SurveyedNsqd};
 use crate::api::{ClusterHealth, ListedNsqd, PinnedNames, Producer};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
@@ -24,7 +24,7 @@ pub(super) async fn survey_cluster(
     client: &ClusterClient,
     client_args: &ClientArgs,
     topic: Option<&str>,
-) -> Result<Survey, CliError> {
+) -> Result<Evidence, CliError> {
     let mut members = Vec::new();
     let mut responding = Vec::new();
     let mut failures = Vec::new();
@@ -78,7 +78,7 @@ pub(super) async fn survey_cluster(
             ));
         }
     }
-    Ok(Survey {
+    Ok(Evidence {
         members,
         topic: topic.map(String::from),
         topics,

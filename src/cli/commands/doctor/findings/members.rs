@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, join_truncated};
 use crate::cli::client::MIXED_CLUSTERS_ADVICE;
-use crate::cli::commands::doctor::survey::{ChannelsError, MemberReport, Survey, SurveyedMember};
+use crate::cli::commands::doctor::evidence::{
+    ChannelsError, Evidence, MemberReport, SurveyedMember,
+};
 
-pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
-    for member in &survey.members {
-        check_member(member, survey, findings);
+pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    for member in &evidence.members {
+        check_member(member, evidence, findings);
     }
-    check_cluster(survey, findings);
-    check_security(survey, findings);
+    check_cluster(evidence, findings);
+    check_security(evidence, findings);
 }
 
-fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Finding>) {
+fn check_member(member: &SurveyedMember, evidence: &Evidence, findings: &mut Vec<Finding>) {
     let mut add = |kind, problem, advice| {
         findings.push(Finding::new(kind, &member.endpoint, problem, advice));
     };
@@ -23,11 +25,14 @@ fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Fin
         Err(reason) => {
             let advice = "Check that the member is running, that the address is correct, and that no firewall \
                           blocks it.";
-            let problem = format!("does not respond{}: {reason}", guess_silent_member(survey));
+            let problem = format!(
+                "does not respond{}: {reason}",
+                guess_silent_member(evidence)
+            );
             return add("member-silent", problem, advice);
         }
     };
-    if let Some(spare) = survey.spare_address(report) {
+    if let Some(spare) = evidence.spare_address(report) {
         let problem =
             format!("listens only on {spare}, where nsqds on other machines cannot connect");
         let advice = "During a swap in place, this is expected until you swap this machine. Otherwise, let the \
@@ -37,7 +42,7 @@ fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Fin
     let address = &report.http_address;
     let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
                     channels can miss a topic's first messages.";
-    let has_remote_nsqds = survey
+    let has_remote_nsqds = evidence
         .nsqds
         .iter()
         .any(|nsqd| nsqd.remote_members.contains(&report.name));
@@ -64,18 +69,18 @@ fn check_member(member: &SurveyedMember, survey: &Survey, findings: &mut Vec<Fin
 }
 
 /// Names the member behind a silent endpoint, if there are as many of these endpoints as members that were not reached.
-fn guess_silent_member(survey: &Survey) -> String {
-    let unreached = Vec::from_iter(survey.unreached_members());
-    if unreached.len() != survey.members.len() - survey.reports().count() {
+fn guess_silent_member(evidence: &Evidence) -> String {
+    let unreached = Vec::from_iter(evidence.unreached_members());
+    if unreached.len() != evidence.members.len() - evidence.reports().count() {
         return String::new();
     }
     format!(" (probably the member {})", unreached.join(" or "))
 }
 
-fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
+fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
     let mut add =
         |kind, problem, advice| findings.push(Finding::new(kind, "cluster", problem, advice));
-    let reports = || survey.reports();
+    let reports = || evidence.reports();
     let clusters = group_by_value(reports(), |report| report.cluster_id.clone());
     let listing = reports().filter(|report| !report.initial_cluster.is_empty());
     let lists = group_by_value(listing, |report| report.initial_cluster.join(","));
@@ -100,12 +105,12 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
             add("members-differ", problem, advice);
         }
     }
-    for problem in reported_problems(survey) {
+    for problem in reported_problems(evidence) {
         add("cluster", problem, "Run raftlookupd status for details.");
     }
-    let member_count = survey.member_count();
+    let member_count = evidence.member_count();
     let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
-    if member_count > survey.members.len() && clusters.len() == 1 {
+    if member_count > evidence.members.len() && clusters.len() == 1 {
         let problem = format!(
             "the cluster has {member_count} members, but the endpoints include only {}",
             join_truncated(queried)
@@ -117,9 +122,9 @@ fn check_cluster(survey: &Survey, findings: &mut Vec<Finding>) {
 
 /// Lists each problem that members report once, with the names of these members unless all agree.
 /// Members report a lost quorum and silent members first, and so does the list.
-pub(super) fn reported_problems(survey: &Survey) -> Vec<String> {
+pub(super) fn reported_problems(evidence: &Evidence) -> Vec<String> {
     let mut problems = BTreeMap::new();
-    for report in survey.reports() {
+    for report in evidence.reports() {
         for (position, problem) in report.problems.iter().enumerate() {
             let entry = problems.entry(words_without_quantities(problem));
             let (_, _, sources) = entry.or_insert((position, problem, BTreeSet::new()));
@@ -131,7 +136,7 @@ pub(super) fn reported_problems(survey: &Survey) -> Vec<String> {
     problems
         .into_iter()
         .map(|(_, problem, sources)| {
-            if survey
+            if evidence
                 .reports()
                 .all(|report| sources.contains(&report.name))
             {
@@ -160,8 +165,8 @@ fn words_without_quantities(problem: &str) -> Vec<&str> {
     words
 }
 
-fn check_security(survey: &Survey, findings: &mut Vec<Finding>) {
-    let warnings: BTreeSet<&String> = survey
+fn check_security(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    let warnings: BTreeSet<&String> = evidence
         .reports()
         .flat_map(|report| &report.warnings)
         .collect();

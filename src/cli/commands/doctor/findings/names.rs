@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, join_truncated};
 use crate::api::PinnedName;
-use crate::cli::commands::doctor::survey::{Survey, SurveyedNsqd};
+use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd};
 use crate::text::suggestion::closest_match;
 
-pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
-    check_names(survey, findings);
-    check_declared(survey, findings);
-    check_tombstones(survey, findings);
+pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    check_names(evidence, findings);
+    check_declared(evidence, findings);
+    check_tombstones(evidence, findings);
 }
 
-fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
-    if let Some(topic) = &survey.topic {
-        let is_known = survey.topics.contains(topic);
-        if survey.nsqds.is_empty() {
-            let known = survey.topics.iter().map(String::as_str);
+fn check_names(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    if let Some(topic) = &evidence.topic {
+        let is_known = evidence.topics.contains(topic);
+        if evidence.nsqds.is_empty() {
+            let known = evidence.topics.iter().map(String::as_str);
             let problem = match closest_match(topic, known) {
                 _ if is_known => "lists no nsqd".into(),
                 Some(other) => format!("there is no such topic; did you mean {other}?"),
@@ -28,11 +28,11 @@ fn check_names(survey: &Survey, findings: &mut Vec<Finding>) {
             findings.push(Finding::new("no-such-topic", topic, problem, advice));
         }
     }
-    let nsqds = survey.nsqds.iter().map(SurveyedNsqd::address);
-    let topics = survey.topics.iter().cloned();
+    let nsqds = evidence.nsqds.iter().map(SurveyedNsqd::address);
+    let topics = evidence.topics.iter().cloned();
     for names in [case_conflicts(topics), case_conflicts(nsqds)].concat() {
         let concerns = |topic: &String| names.contains(topic);
-        if survey.topics.iter().any(concerns) && !survey.topic.as_ref().is_none_or(concerns) {
+        if evidence.topics.iter().any(concerns) && !evidence.topic.as_ref().is_none_or(concerns) {
             continue;
         }
         let names: Vec<_> = names.into_iter().collect();
@@ -56,9 +56,9 @@ fn case_conflicts(names: impl Iterator<Item = String>) -> Vec<BTreeSet<String>> 
 }
 
 /// Finds the declared names that were deleted. A declaration only protects against expiry.
-fn check_declared(survey: &Survey, findings: &mut Vec<Finding>) {
-    let is_reported = |pin: &&PinnedName| pin.is_missing() && survey.covers(&pin.topic);
-    for pin in survey.pinned.iter().filter(is_reported) {
+fn check_declared(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    let is_reported = |pin: &&PinnedName| pin.is_missing() && evidence.covers(&pin.topic);
+    for pin in evidence.pinned.iter().filter(is_reported) {
         let set = pin.set.as_deref().unwrap_or_default();
         let name = pin
             .channel
@@ -77,13 +77,13 @@ fn check_declared(survey: &Survey, findings: &mut Vec<Finding>) {
 }
 
 /// Finds the topics whose nsqds are all hidden. Hiding only some of them is how a topic is drained.
-fn check_tombstones(survey: &Survey, findings: &mut Vec<Finding>) {
+fn check_tombstones(evidence: &Evidence, findings: &mut Vec<Finding>) {
     let mut is_hidden = BTreeMap::new();
-    for (topic, is_tombstoned) in survey.nsqds.iter().flat_map(|nsqd| &nsqd.tombstones) {
+    for (topic, is_tombstoned) in evidence.nsqds.iter().flat_map(|nsqd| &nsqd.tombstones) {
         *is_hidden.entry(topic).or_insert(true) &= is_tombstoned;
     }
     for (topic, is_hidden) in is_hidden {
-        if is_hidden && survey.covers(topic) {
+        if is_hidden && evidence.covers(topic) {
             let problem =
                 "lists no nsqd, because a tombstone hides every nsqd that has the topic".into();
             let advice = "raftlookupd explain shows when the tombstones expire.";

@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 
 use super::{Finding, join_truncated};
-use crate::cli::commands::doctor::survey::{MemberReport, ProbeResult, Survey, SurveyedNsqd};
+use crate::cli::commands::doctor::evidence::{Evidence, MemberReport, ProbeResult, SurveyedNsqd};
 use crate::net::address::is_loopback_host;
 
 /// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID_LEN: usize = 12;
 
-pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
+pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
     // also use 127.0.0.1 on the machine of a member that serves other machines.
     let is_local = |nsqd: &SurveyedNsqd| nsqd.remote_members.is_empty();
-    let is_single_machine =
-        survey.reports().all(MemberReport::announces_loopback) && survey.nsqds.iter().all(is_local);
-    for nsqd in &survey.nsqds {
-        check_nsqd(nsqd, survey, is_single_machine, findings);
+    let is_single_machine = evidence.reports().all(MemberReport::announces_loopback)
+        && evidence.nsqds.iter().all(is_local);
+    for nsqd in &evidence.nsqds {
+        check_nsqd(nsqd, evidence, is_single_machine, findings);
     }
-    for (address, members) in &survey.hidden {
+    for (address, members) in &evidence.hidden {
         // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
-        if survey
+        if evidence
             .reports()
             .any(|report| members.contains(&report.name))
         {
@@ -30,7 +30,7 @@ pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
             "is hidden from consumers, because it was connected only to {}",
             members.join(" and ")
         );
-        let advice = if survey.is_swapping() {
+        let advice = if evidence.is_swapping() {
             "If the nsqd is still running, start that member, or swap its machine back."
         } else {
             "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members."
@@ -41,7 +41,7 @@ pub(super) fn check(survey: &Survey, findings: &mut Vec<Finding>) {
 
 fn check_nsqd(
     nsqd: &SurveyedNsqd,
-    survey: &Survey,
+    evidence: &Evidence,
     is_single_machine: bool,
     findings: &mut Vec<Finding>,
 ) {
@@ -117,7 +117,7 @@ fn check_nsqd(
         add("no-member", problem, advice);
     }
     if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
-        && survey.needs_second_member(nsqd)
+        && evidence.needs_second_member(nsqd)
     {
         let problem = format!("is registered only at {member}");
         let advice = "If this member fails, the nsqd cannot register new topics. Start any member that is down. \

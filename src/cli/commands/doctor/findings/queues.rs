@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::Finding;
-use crate::cli::commands::doctor::survey::SurveyedNsqd;
+use crate::cli::commands::doctor::evidence::SurveyedNsqd;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;

@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
 use super::Finding;
-use crate::cli::commands::doctor::survey::Survey;
+use crate::cli::commands::doctor::evidence::Evidence;
 use crate::cli::fleet::comparison::{Queue, QueueProblem};
 use crate::cli::output::{join_some, pluralize};
 
 const SETTING: &str = "--repair-channels=on";
 
 /// Returns a finding for each nsqd that members cannot repair.
-pub(crate) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
+pub(crate) fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
     let advice = "Let the members reach the nsqd's HTTP port. Behind a load balancer or proxy, they also need \
                   --repair-allow. Until then, the nsqd's new topics can miss messages.";
     let mut findings = Vec::new();
     let mut by_nsqd: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
-    for report in survey.reports() {
+    for report in evidence.reports() {
         let Some(repairs) = &report.repairs else {
             continue;
         };
@@ -49,14 +49,14 @@ pub(crate) fn check_unreachable(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Returns a warning for each member that lists nsqds without repairing them, if any member does repair them.
-pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
-    if !has_repairs(survey) {
+pub(crate) fn check_settings(evidence: &Evidence) -> Vec<Finding> {
+    if !has_repairs(evidence) {
         return Vec::new();
     }
     let problem =
         "lists nsqds before their new topics have their channels, so messages can be missed";
     let advice = format!("Restart this member with {SETTING}.");
-    let members: BTreeSet<&String> = survey
+    let members: BTreeSet<&String> = evidence
         .reports()
         .filter(|report| report.repairs.is_none())
         .map(|report| &report.name)
@@ -68,13 +68,16 @@ pub(crate) fn check_settings(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Returns a warning for each lookupd of the nsqds that is no member. Its V1 port does not show which program it is.
-pub(crate) fn check_other_lookupds(survey: &Survey) -> Vec<Finding> {
-    let clusters: BTreeSet<&String> = survey.reports().map(|report| &report.cluster_id).collect();
+pub(crate) fn check_other_lookupds(evidence: &Evidence) -> Vec<Finding> {
+    let clusters: BTreeSet<&String> = evidence
+        .reports()
+        .map(|report| &report.cluster_id)
+        .collect();
     // Separate clusters among the endpoints are a finding. Beside a cluster without repairs, an nsqlookupd does no harm.
-    if clusters.len() > 1 || survey.member_count() > 1 && !has_repairs(survey) {
+    if clusters.len() > 1 || evidence.member_count() > 1 && !has_repairs(evidence) {
         return Vec::new();
     }
-    let others: BTreeSet<&String> = survey
+    let others: BTreeSet<&String> = evidence
         .nsqds
         .iter()
         .filter(|nsqd| nsqd.has_entry_for_each_member())
@@ -92,13 +95,16 @@ pub(crate) fn check_other_lookupds(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Removes the problems that a repair in progress explains, and returns one warning in their place.
-pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> Option<Finding> {
-    let mut repairs = survey.reports().flat_map(|report| &report.repairs);
+pub(crate) fn take_waiting_topics(
+    evidence: &Evidence,
+    queues: &mut [Queue<'_>],
+) -> Option<Finding> {
+    let mut repairs = evidence.reports().flat_map(|report| &report.repairs);
     if repairs.all(|repairs| repairs.withheld_registrations == 0) {
         return None;
     }
     // Members withhold only topics for which the registry has durable channels, and so no deleted topic.
-    let listed: BTreeSet<&str> = survey.topics.iter().map(String::as_str).collect();
+    let listed: BTreeSet<&str> = evidence.topics.iter().map(String::as_str).collect();
     let repairable: BTreeSet<&str> = queues
         .iter()
         .filter(|queue| {
@@ -140,13 +146,13 @@ pub(crate) fn take_waiting_topics(survey: &Survey, queues: &mut [Queue<'_>]) -> 
 }
 
 /// Says what was not checked, or that repairs are off.
-pub(crate) fn note(survey: &Survey) -> Option<String> {
-    if !has_repairs(survey) {
+pub(crate) fn note(evidence: &Evidence) -> Option<String> {
+    if !has_repairs(evidence) {
         return Some(format!(
             "without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
         ));
     }
-    let unchecked = survey
+    let unchecked = evidence
         .reports()
         .flat_map(|report| &report.repairs)
         .map(|repairs| repairs.unchecked_nsqds)
@@ -160,19 +166,19 @@ pub(crate) fn note(survey: &Survey) -> Option<String> {
 }
 
 /// Whether any member repairs channels.
-pub(crate) fn has_repairs(survey: &Survey) -> bool {
-    survey.reports().any(|report| report.repairs.is_some())
+pub(crate) fn has_repairs(evidence: &Evidence) -> bool {
+    evidence.reports().any(|report| report.repairs.is_some())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::{RepairStatus, UnreachableNsqd};
-    use crate::cli::commands::doctor::survey::{MemberReport, SurveyedMember, SurveyedNsqd};
+    use crate::cli::commands::doctor::evidence::{MemberReport, SurveyedMember, SurveyedNsqd};
     use crate::cli::fleet::lookupds::LookupdEntry;
 
-    /// A survey of the members a, b and c.
-    fn survey(repairs: [Option<RepairStatus>; 3]) -> Survey {
+    /// Evidence about the members a, b and c.
+    fn evidence(repairs: [Option<RepairStatus>; 3]) -> Evidence {
         let member = |(name, repairs): (&str, _)| SurveyedMember {
             endpoint: name.into(),
             report: Ok(MemberReport {
@@ -192,7 +198,7 @@ mod tests {
             entry("old:4160", None, false),
             entry("dead:4160", None, true),
         ];
-        Survey {
+        Evidence {
             members: ["a", "b", "c"]
                 .into_iter()
                 .zip(repairs)
@@ -202,7 +208,7 @@ mod tests {
                 lookupds,
                 ..SurveyedNsqd::default()
             }],
-            ..Survey::default()
+            ..Evidence::default()
         }
     }
 
@@ -213,14 +219,14 @@ mod tests {
     #[test]
     fn members_without_repairs_are_named_only_if_others_have_them() {
         let on = || Some(RepairStatus::default());
-        let mixed = survey([on(), None, on()]);
+        let mixed = evidence([on(), None, on()]);
         let warnings = describe(&check_settings(&mixed));
         assert!(
             matches!(&warnings[..], [b] if b.starts_with("b: ")),
             "{warnings:?}"
         );
         assert_eq!(note(&mixed), None);
-        let off = survey([None, None, None]);
+        let off = evidence([None, None, None]);
         assert_eq!(check_settings(&off), []);
         assert!(note(&off).unwrap().contains(SETTING));
     }
@@ -233,8 +239,8 @@ mod tests {
                 withheld_registrations,
                 ..RepairStatus::default()
             };
-            let mut survey = survey([None, Some(status), None]);
-            survey.topics = vec!["orders".into()];
+            let mut evidence = evidence([None, Some(status), None]);
+            evidence.topics = vec!["orders".into()];
             let mut queues = [
                 ("orders", None, Unlisted, vec!["h1"]),
                 ("orders", Some("billing"), Missing, vec!["h1", "h2"]),
@@ -248,7 +254,7 @@ mod tests {
                 problems: [(problem, nsqds)].into(),
                 ..Queue::default()
             });
-            let warning = take_waiting_topics(&survey, &mut queues);
+            let warning = take_waiting_topics(&evidence, &mut queues);
             assert_eq!(warning.is_some(), withheld_registrations > 0);
             assert_eq!(queues[1].gets_no_messages, warning.is_none());
             let left = queues
@@ -261,20 +267,22 @@ mod tests {
 
     #[test]
     fn an_address_that_may_lead_to_a_member_is_not_named() {
-        let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
-        survey.nsqds[0].members = Some(["a".into()].into());
-        assert_eq!(check_other_lookupds(&survey).len(), 1);
-        survey.nsqds[0].members = Some(["a".into(), "b".into()].into());
-        assert_eq!(check_other_lookupds(&survey), []);
+        let mut evidence = evidence([(); 3].map(|()| Some(RepairStatus::default())));
+        evidence.nsqds[0].members = Some(["a".into()].into());
+        assert_eq!(check_other_lookupds(&evidence).len(), 1);
+        evidence.nsqds[0].members = Some(["a".into(), "b".into()].into());
+        assert_eq!(check_other_lookupds(&evidence), []);
     }
 
     #[test]
     fn a_separate_cluster_is_not_said_to_lack_repairs() {
-        let mut survey = survey([(); 3].map(|()| Some(RepairStatus::default())));
-        assert_eq!(check_settings(&survey), []);
-        assert!(describe(&check_other_lookupds(&survey))[0].starts_with("old:4160: is no member"));
-        survey.members[1].report.as_mut().unwrap().cluster_id = "other".into();
-        assert_eq!(check_other_lookupds(&survey), []);
+        let mut evidence = evidence([(); 3].map(|()| Some(RepairStatus::default())));
+        assert_eq!(check_settings(&evidence), []);
+        assert!(
+            describe(&check_other_lookupds(&evidence))[0].starts_with("old:4160: is no member")
+        );
+        evidence.members[1].report.as_mut().unwrap().cluster_id = "other".into();
+        assert_eq!(check_other_lookupds(&evidence), []);
     }
 
     #[test]
@@ -291,14 +299,14 @@ mod tests {
                 ..RepairStatus::default()
             })
         };
-        let survey = survey([failing(1), Some(RepairStatus::default()), failing(4)]);
+        let evidence = evidence([failing(1), Some(RepairStatus::default()), failing(4)]);
         assert_eq!(
-            describe(&check_unreachable(&survey)),
+            describe(&check_unreachable(&evidence)),
             [
                 "c: cannot repair the channels of 3 other nsqds",
                 "h1:4150: its channels cannot be repaired by a, c: refused"
             ]
         );
-        assert!(note(&survey).unwrap().contains("2 nsqds"));
+        assert!(note(&evidence).unwrap().contains("2 nsqds"));
     }
 }

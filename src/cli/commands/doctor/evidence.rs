@@ -8,7 +8,7 @@ use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
 
 /// All collected data.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct Evidence {
     /// One for each endpoint.
     pub(super) members: Vec<SurveyedMember>,
     /// The topic to check, if only one.
@@ -23,7 +23,7 @@ pub(super) struct Survey {
     pub(super) skipped_checks: Vec<String>,
 }
 
-impl Survey {
+impl Evidence {
     /// The reports of the members that have responded.
     pub(super) fn reports(&self) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().flat_map(|member| &member.report)
