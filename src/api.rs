@@ -156,7 +156,7 @@ pub struct Nsqds<S: Default = String> {
 }
 
 /// An nsqd and the members that it is connected to.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct RegisteredNsqd<S: Default = String> {
     /// The nsqd.

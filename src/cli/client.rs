@@ -142,6 +142,11 @@ impl ClusterClient {
         }
     }
 
+    /// Replaces the endpoints by some of them.
+    pub(super) fn with_endpoints(self, endpoints: Vec<Address>) -> ClusterClient {
+        ClusterClient { endpoints, ..self }
+    }
+
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
     /// least stale response and prints a warning.
     async fn get<T: DeserializeOwned>(

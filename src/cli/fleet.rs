@@ -5,18 +5,22 @@
 //!
 //! - `selection` decides which nsqds a command visits. PURE.
 //! - `comparison` compares the registry with what nsqds report. PURE.
-//! - `survey` collects both sides for it, and `knowledge` (PURE) says what follows for sure.
+//! - `survey` (PURE) holds both sides, and what could not be seen. `collect` and `registry` fill it.
+//! - `delivery` decides whether a channel gets its messages, and `knowledge` which sums are certain. Both are PURE.
 //! - `create` and `delete` change the nsqds, and `outcome` reports what they have done.
 //! - `hints` says what a command without `--on-nsqds` has left undone.
 //! - `lookupds` finds out where the entries in an nsqd's list of lookupds lead.
 
+mod collect;
 pub(super) mod comparison;
 mod create;
 mod delete;
+pub(super) mod delivery;
 pub(super) mod hints;
 pub(super) mod knowledge;
 pub(super) mod lookupds;
 pub(super) mod outcome;
+mod registry;
 pub(super) mod selection;
 pub(super) mod survey;
 
@@ -106,13 +110,16 @@ impl<'a> Fleet<'a> {
         self.connect_if_registered(nsqd).await?.publishers().await
     }
 
-    async fn connect_if_registered(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
-        // A restored copy of a cluster must not touch the nsqds of the original.
-        if !is_connected(nsqd) {
-            return Err(NsqdError::Other(
-                "it is not connected to any member at the moment; after a member's restart, its nsqds reconnect within 30 seconds".into(),
-            ));
-        }
+    pub(super) async fn connect_if_registered(
+        &self,
+        nsqd: &RegisteredNsqd,
+    ) -> Result<NsqdClient, NsqdError> {
+        require_session(nsqd)?;
+        self.connect(nsqd).await
+    }
+
+    /// Connects to an nsqd's HTTP port, and verifies that this nsqd responds there.
+    pub(super) async fn connect(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
         let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;
         connected.map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))
     }
@@ -124,6 +131,24 @@ impl<'a> Fleet<'a> {
         topic: Option<&str>,
     ) -> Result<ExaminedNsqd, NsqdError> {
         let client = self.connect_if_registered(nsqd).await?;
+        ExaminedNsqd::ask(client, nsqd, topic).await
+    }
+}
+
+/// An nsqd that has responded.
+struct ExaminedNsqd {
+    client: NsqdClient,
+    stats: NsqdStats,
+    /// Why the response may not cover everything that consumers find at this address.
+    doubt: Option<String>,
+}
+
+impl ExaminedNsqd {
+    async fn ask(
+        client: NsqdClient,
+        nsqd: &RegisteredNsqd,
+        topic: Option<&str>,
+    ) -> Result<ExaminedNsqd, NsqdError> {
         let stats = client.stats(topic).await?;
         let is_shared =
             may_share_address(nsqd) && shares_address(nsqd, client.lookupds().await?.len());
@@ -135,12 +160,14 @@ impl<'a> Fleet<'a> {
     }
 }
 
-/// An nsqd that has responded.
-struct ExaminedNsqd {
-    client: NsqdClient,
-    stats: NsqdStats,
-    /// Why the response may not cover everything that consumers find at this address.
-    doubt: Option<String>,
+/// A restored copy of a cluster must not touch the nsqds of the original.
+pub(super) fn require_session(nsqd: &RegisteredNsqd) -> Result<(), NsqdError> {
+    if is_connected(nsqd) {
+        return Ok(());
+    }
+    Err(NsqdError::Other(
+        "it is not connected to any member at the moment; after a member's restart, its nsqds reconnect within 30 seconds".into(),
+    ))
 }
 
 /// Names the nsqds that a change leaves out.

@@ -161,7 +161,7 @@ Change the registry:
 Operate a cluster:
   raftlookupd status                show members, registry size and problems
   raftlookupd health                check whether a member is ready
-  raftlookupd doctor                find out why consumers cannot reach nsqds
+  raftlookupd doctor                find out why consumers miss messages
   raftlookupd cluster VERB          list, add, remove or replace members
   raftlookupd nsqds                 show or update the members that each nsqd uses
   raftlookupd token NAME            generate an access token for --auth-file

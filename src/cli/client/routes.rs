@@ -11,8 +11,8 @@ use super::address::Address;
 use super::{ClusterClient, STATUS_TIMEOUT};
 use crate::api::{
     ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained,
-    History, IdleNames, Lookup, Members, Nodes, Nsqds, PinnedName, PinnedNames, RegisteredNsqd,
-    Topics,
+    History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName, PinnedNames,
+    RegisteredNsqd, Topics,
 };
 use crate::error::{CliError, FailureKind};
 use crate::http_client::StreamingResponse;
@@ -137,6 +137,11 @@ impl ClusterClient {
         self.get("/channels", &[("topic", topic)]).await
     }
 
+    /// All topics with their channels, except for the pending ones.
+    pub(crate) async fn names(&self) -> Result<Names> {
+        self.get("/names", &[]).await
+    }
+
     pub(crate) async fn nodes(&self) -> Result<WithJson<Nodes>> {
         self.get("/nodes", &[]).await
     }
@@ -253,10 +258,6 @@ impl ClusterClient {
 
 /// The registry of one endpoint, however stale.
 impl ClusterClient {
-    pub(crate) async fn topics_of(&self, endpoint: &Address) -> Result<Topics> {
-        self.get_from(endpoint, "/topics", &[]).await
-    }
-
     pub(crate) async fn channels_of(&self, endpoint: &Address, topic: &str) -> Result<Channels> {
         self.get_from(endpoint, "/channels", &[("topic", topic)])
             .await
@@ -273,19 +274,6 @@ impl ClusterClient {
     pub(crate) async fn all_nsqds_of(&self, endpoint: &Address) -> Result<Nsqds> {
         self.get_from(endpoint, "/nsqds", &[("hidden", "true")])
             .await
-    }
-
-    pub(crate) async fn explanation_of(
-        &self,
-        endpoint: &Address,
-        topic: &str,
-    ) -> Result<Explained> {
-        self.get_from(endpoint, "/explain", &[("topic", topic)])
-            .await
-    }
-
-    pub(crate) async fn pins_of(&self, endpoint: &Address) -> Result<PinnedNames> {
-        self.get_from(endpoint, "/pinned", &[]).await
     }
 }
 

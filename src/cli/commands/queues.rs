@@ -12,8 +12,10 @@ use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::fleet::Fleet;
 use crate::cli::fleet::comparison::{Queue, QueueProblem};
+use crate::cli::fleet::delivery::Delivery;
 use crate::cli::fleet::outcome::{NO_NSQDS_WARNING, failure_lines, failures_to_json};
 use crate::cli::fleet::selection::{Purpose, select};
+use crate::cli::fleet::survey::Scope;
 use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
@@ -33,15 +35,16 @@ Examples:
 MESSAGES are queued, in flight or deferred. A row without a channel has those that wait in the topic.
 CONSUMERS counts connections. NSQDS says how many of the topic's nsqds have the channel.
 PROBLEMS: gets no messages (none of the topic's nsqds has the channel), missing (an nsqd lacks a declared
-channel), unlisted (the registry does not list what an nsqd has), no consumer, no channel, paused, or negative
-depth. raftlookupd doctor names the nsqds and the remedies. If a deleted channel was declared again, it is shown
-as unlisted on at most ten nsqds.
+channel), incomplete (an nsqd lacks another durable channel), waits for a repair, unlisted (the registry does
+not list what an nsqd has), no consumer, no channel, paused, or negative depth. raftlookupd doctor names the
+nsqds and the remedies. If a deleted channel was declared again, it is shown as unlisted on at most ten nsqds.
 If an nsqd cannot be asked, shares its address with another nsqd, or reports a negative depth, the result is
 incomplete: the sums are lower bounds, and begin with >=.
 With --nsqd, a warning names the publishers that are still connected over TCP.
 
 JSON fields: complete, messages, nsqds (how many have reported), failed [{nsqd, reason}], and queues [{topic,
-channel, messages, consumers, nsqds, topic_nsqds, declared, problems {KIND: [nsqd]}}]. With --nsqd, also
+channel, messages, consumers, nsqds, topic_nsqds, declared, delivery, problems {KIND: [nsqd]}}]. The delivery of
+a durable channel is complete, incomplete, no_messages, waiting_for_repair or unknown. With --nsqd, also
 publishers (how many are connected, for any topic) and received (messages for the shown topics since the nsqd
 started, also those sent over HTTP). These two are null without --nsqd, or if the nsqd does not say.
 Exit status: 0 every nsqd has reported, 1 an nsqd could not be asked, 3 no endpoint responds, 4 there is no
@@ -69,16 +72,20 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         command.nsqd.as_slice(),
     )?
     .to_visit;
-    let list_error = match command.nsqd {
-        Some(_) => None,
-        None => client.check_quorum().await.err(),
-    };
     // Before the queues, or a publisher could send its last message and leave between the two questions.
     let publishers = match command.nsqd {
         Some(_) => Some(find_publishers(&fleet, &nsqds).await),
         None => None,
     };
-    let survey = fleet.survey(&nsqds, command.topic.as_deref()).await?;
+    let scope = Scope {
+        nsqds: &nsqds,
+        is_partial: command.nsqd.is_some(),
+        topic: command.topic.as_deref(),
+        needs_quorum: command.nsqd.is_none(),
+        timeout: None,
+    };
+    let survey = fleet.survey(&scope).await?;
+    let registry_error = survey.registry.errors.first();
     // The failure of an nsqd that cannot be asked is reported below.
     let publishers = publishers.filter(|_| !survey.reports.is_empty());
     let mut reports = survey.reports.values();
@@ -89,8 +96,8 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     });
     let mut queues = survey.queues();
     let knowledge = survey.knowledge(&queues);
-    let covers_all_nsqds = knowledge.covers_all_nsqds() && list_error.is_none();
-    let is_complete = knowledge.is_complete() && list_error.is_none();
+    let covers_all_nsqds = knowledge.covers_all_nsqds() && registry_error.is_none();
+    let is_complete = knowledge.is_complete() && registry_error.is_none();
     if let Some(topic) = command
         .topic
         .filter(|_| covers_all_nsqds && queues.is_empty())
@@ -99,12 +106,6 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         return Err(CliError::new(FailureKind::NotFound, reason));
     }
     queues.retain(|queue| command.nsqd.is_none() || queue.topic_nsqds > 0);
-    if command.nsqd.is_some() || list_error.is_some() {
-        // An nsqd that was not asked may have the channel.
-        for queue in &mut queues {
-            queue.gets_no_messages = false;
-        }
-    }
     arrange(&mut queues);
     let result = json!({
         "complete": is_complete,
@@ -139,14 +140,10 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         return Ok(());
     }
     let mut lines = failure_lines(knowledge.unknown);
-    lines.extend(
-        list_error
-            .iter()
-            .map(|error| format!("nsqds may be missing: {error}")),
-    );
+    lines.extend(registry_error.map(ToString::to_string));
     lines.push("the result is incomplete".into());
     Err(CliError::new(
-        list_error.map_or(FailureKind::Other, |error| error.kind),
+        registry_error.map_or(FailureKind::Other, |error| error.kind),
         lines.join("\n"),
     ))
 }
@@ -194,9 +191,10 @@ fn arrange(queues: &mut Vec<Queue<'_>>) {
     });
     queues.sort_by_key(|queue| {
         (
-            !queue.gets_no_messages,
-            queue.problems.is_empty(),
+            !queue.gets_no_messages(),
             !queue.has(QueueProblem::Missing),
+            !queue.misses_messages(),
+            queue.problems.is_empty() && describe_delivery(queue).is_none(),
             Reverse(queue.messages),
         )
     });
@@ -219,8 +217,7 @@ fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
     ];
     let mut rows = vec![header.map(String::from)];
     for queue in queues {
-        let mut problems =
-            Vec::from_iter(queue.gets_no_messages.then(|| "gets no messages".into()));
+        let mut problems = Vec::from_iter(describe_delivery(queue).map(String::from));
         problems.extend(queue.problems.iter().map(|(problem, nsqds)| {
             format!("{} on {}", label(*problem), pluralize(nsqds.len(), "nsqd"))
         }));
@@ -238,6 +235,15 @@ fn to_table(queues: &[Queue<'_>], covers_all_nsqds: bool) -> String {
         ]);
     }
     format_table(&rows)
+}
+
+fn describe_delivery(queue: &Queue<'_>) -> Option<&'static str> {
+    match queue.delivery? {
+        Delivery::NoMessages => Some("gets no messages"),
+        Delivery::Incomplete => queue.is_merely_incomplete().then_some("incomplete"),
+        Delivery::WaitingForRepair => Some("waits for a repair"),
+        Delivery::Complete | Delivery::Unknown => None,
+    }
 }
 
 fn label(problem: QueueProblem) -> &'static str {

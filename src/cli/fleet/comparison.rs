@@ -1,12 +1,16 @@
 //! Compares the registry with the queues that nsqds report. PURE.
 //!
-//! Channels that nobody has declared may differ between nsqds on purpose, so only a declared one can be missing.
+//! Channels that nobody has declared may differ between nsqds on purpose, so only a declared one can be *missing*.
+//! The survey decides whether any other is incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde::Serialize;
 
+use super::delivery::Delivery;
+use crate::api::PinnedName;
+use crate::error::CliError;
 use crate::nsqd::client::stats::{MessageCount, NsqdStats, TopicStats};
 
 /// Topics, each with some of its channels.
@@ -29,18 +33,72 @@ pub(crate) fn format_name(topic: &str, channel: Option<&str>) -> String {
 /// The registry's side of the comparison.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
-    pub(super) listed: Names,
+    /// All topics, with the channels of those that are surveyed.
+    pub(crate) listed: Names,
     pub(super) declared: Names,
-    /// By address. An nsqd that is not in here has no unlisted names, because it may have stopped since its report.
-    pub(super) nsqds: BTreeMap<String, Registrations>,
+    /// The declared names that were deleted.
+    pub(crate) deleted: Vec<PinnedName>,
+    /// By address. The topics of an nsqd that is not in here are unknown: it is hidden, or has just stopped.
+    pub(crate) nsqds: BTreeMap<String, Registrations>,
+    /// Whether a member is known to withhold a topic until it is repaired.
+    pub(super) has_withheld_topics: bool,
+    /// Why parts of the registry are missing here, or may be out of date.
+    pub(crate) errors: Vec<CliError>,
 }
 
 /// What the registry knows about one nsqd.
 #[derive(Debug, Default)]
-pub(super) struct Registrations {
-    pub(super) topics: BTreeSet<String>,
+pub(crate) struct Registrations {
+    /// For each of its topics, whether a tombstone hides the nsqd.
+    pub(crate) topics: BTreeMap<String, bool>,
     /// Listed channels that it is known not to have registered.
-    pub(super) gaps: Names,
+    pub(crate) gaps: Names,
+    /// Whether lookups omit it for all topics. Only the surveyed topic is then known.
+    pub(crate) is_hidden: bool,
+}
+
+impl Registry {
+    /// The nsqds that are not hidden, with their addresses.
+    pub(crate) fn listed_nsqds(&self) -> impl Iterator<Item = (&String, &Registrations)> {
+        self.nsqds.iter().filter(|(_, nsqd)| !nsqd.is_hidden)
+    }
+
+    /// Whether an nsqd has registered a topic, or may have. Without a topic, every nsqd is concerned.
+    pub(crate) fn may_concern(&self, nsqd: &str, topic: Option<&str>) -> bool {
+        let known = self.nsqds.get(nsqd).zip(topic);
+        known.is_none_or(|(nsqd, topic)| nsqd.topics.contains_key(topic))
+    }
+
+    /// The registrations of an nsqd, if they are certain enough to call its other names unlisted.
+    fn confirmed_registrations(&self, nsqd: &str) -> Option<&Registrations> {
+        self.nsqds.get(nsqd).filter(|_| self.errors.is_empty())
+    }
+
+    fn is_topic_unlisted(&self, nsqd: &str, topic: &str) -> bool {
+        self.confirmed_registrations(nsqd)
+            .is_some_and(|registered| !registered.topics.contains_key(topic))
+    }
+
+    /// Members withhold only topics for which the registry has durable channels, and so no deleted topic.
+    fn may_withhold(&self, topic: &str) -> bool {
+        self.has_withheld_topics
+            && self
+                .listed
+                .get(topic)
+                .into_iter()
+                .flatten()
+                .any(|channel| !is_ephemeral(channel))
+    }
+
+    /// The topics of an nsqd that are not listed yet because they wait for a repair.
+    pub(crate) fn withheld_topics<'a>(
+        &'a self,
+        nsqd: &'a str,
+        stats: &'a NsqdStats,
+    ) -> impl Iterator<Item = &'a str> {
+        let topics = stats.topics.iter().map(|topic| topic.name.as_str());
+        topics.filter(|topic| self.may_withhold(topic) && self.is_topic_unlisted(nsqd, topic))
+    }
 }
 
 /// What is wrong with a queue on an nsqd, the most serious first.
@@ -60,6 +118,13 @@ pub(crate) enum QueueProblem {
     NegativeDepth,
 }
 
+impl QueueProblem {
+    /// Whether the nsqd differs from the registry, as it also does for a moment while it creates or deletes a name.
+    pub(super) fn is_difference(self) -> bool {
+        matches!(self, QueueProblem::Missing | QueueProblem::Unlisted)
+    }
+}
+
 /// A channel across all nsqds or, without a channel, the messages that wait in a topic.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Queue<'a> {
@@ -73,9 +138,14 @@ pub(crate) struct Queue<'a> {
     /// How many nsqds have the topic.
     pub(crate) topic_nsqds: usize,
     pub(crate) declared: bool,
-    /// Whether it is a durable channel that is known to be on none of its topic's nsqds.
+    /// `None` unless it is a durable channel.
+    pub(crate) delivery: Option<Delivery>,
+    /// Whether every nsqd that may have the topic has reported.
     #[serde(skip)]
-    pub(crate) gets_no_messages: bool,
+    pub(crate) is_topic_fully_seen: bool,
+    /// How many of the nsqds that have it are being repaired.
+    #[serde(skip)]
+    pub(crate) nsqds_in_repair: usize,
     /// Each problem with the addresses of its nsqds.
     pub(crate) problems: BTreeMap<QueueProblem, Vec<&'a str>>,
 }
@@ -85,12 +155,19 @@ impl<'a> Queue<'a> {
         self.problems.contains_key(&problem)
     }
 
-    /// Whether it is a durable channel that none of its topic's nsqds has reported. A channel of a topic without nsqds
-    /// misses nothing, and may have been created in advance.
-    pub(super) fn is_unreported_channel(&self) -> bool {
-        self.channel.is_some_and(|channel| !is_ephemeral(channel))
-            && self.nsqds == 0
-            && self.topic_nsqds > 0
+    pub(crate) fn gets_no_messages(&self) -> bool {
+        self.delivery == Some(Delivery::NoMessages)
+    }
+
+    /// Whether an nsqd is known to keep messages from this channel.
+    pub(crate) fn misses_messages(&self) -> bool {
+        self.gets_no_messages() || self.delivery == Some(Delivery::Incomplete)
+    }
+
+    /// Whether it is incomplete, and neither missing nor unlisted, which have other remedies.
+    pub(crate) fn is_merely_incomplete(&self) -> bool {
+        self.delivery == Some(Delivery::Incomplete)
+            && !self.problems.keys().any(|problem| problem.is_difference())
     }
 
     /// Whether the queue is this channel, or belongs to this topic.
@@ -114,38 +191,57 @@ impl<'a> Queue<'a> {
 
 type Queues<'a> = BTreeMap<(&'a str, Option<&'a str>), Queue<'a>>;
 
-/// Returns a queue for each name that is listed, that an nsqd has, or that an nsqd lacks. They are sorted by name, each
-/// topic before its channels.
+/// Returns a queue for each name that is listed, that an nsqd has, or that an nsqd lacks, with its counts and problems.
+/// They are sorted by name, each topic before its channels.
 pub(super) fn compare<'a>(
     registry: &'a Registry,
-    reports: impl IntoIterator<Item = (&'a String, &'a NsqdStats)>,
+    reports: &'a BTreeMap<String, NsqdStats>,
+    only_topic: Option<&str>,
 ) -> Vec<Queue<'a>> {
     let mut queues = Queues::new();
     for (topic, channels) in &registry.listed {
+        if only_topic.is_some_and(|only| only != topic) {
+            continue;
+        }
         queues.entry((topic, None)).or_default();
         for channel in channels {
             queues.entry((topic, Some(channel))).or_default();
         }
     }
     for (nsqd, stats) in reports {
+        let is_in_repair = registry.withheld_topics(nsqd, stats).next().is_some();
         for topic in &stats.topics {
-            compare_topic(registry, nsqd, topic, &mut queues);
+            // Even its listed topics may be paused right now, or so newly listed that they have no consumers.
+            if is_in_repair && registry.may_withhold(&topic.name) {
+                count_topic_in_repair(nsqd, topic, &mut queues);
+            } else {
+                compare_topic(registry, nsqd, topic, &mut queues);
+            }
         }
     }
-    let mut topic_nsqds = 0;
-    let complete = |((topic, channel), queue): ((&'a str, Option<&'a str>), Queue<'a>)| {
-        if channel.is_none() {
-            topic_nsqds = queue.nsqds;
-        }
-        Queue {
-            topic,
-            channel,
-            topic_nsqds,
-            declared: contains(&registry.declared, topic, channel),
-            ..queue
-        }
+    let with_name = |((topic, channel), queue): ((&'a str, Option<&'a str>), Queue<'a>)| Queue {
+        topic,
+        channel,
+        declared: contains(&registry.declared, topic, channel),
+        ..queue
     };
-    queues.into_iter().map(complete).collect()
+    queues.into_iter().map(with_name).collect()
+}
+
+fn count_topic_in_repair<'a>(nsqd: &'a str, topic: &'a TopicStats, queues: &mut Queues<'a>) {
+    let mut count = |channel, messages, consumers| {
+        let queue = queues.entry((&topic.name, channel)).or_default();
+        queue.add(nsqd, messages, consumers);
+        queue.nsqds_in_repair += 1;
+    };
+    count(None, topic.messages(), 0);
+    for channel in &topic.channels {
+        count(
+            Some(channel.name.as_str()),
+            channel.messages(),
+            channel.consumers(),
+        );
+    }
 }
 
 fn compare_topic<'a>(
@@ -155,8 +251,8 @@ fn compare_topic<'a>(
     queues: &mut Queues<'a>,
 ) {
     let name = topic.name.as_str();
-    let registered = registry.nsqds.get(nsqd);
-    let is_topic_unlisted = registered.is_some_and(|registered| !registered.topics.contains(name));
+    let registered = registry.confirmed_registrations(nsqd);
+    let is_topic_unlisted = registry.is_topic_unlisted(nsqd, name);
     let queue = queues.entry((name, None)).or_default();
     queue.add(nsqd, topic.messages(), 0);
     queue.report_if(is_topic_unlisted, QueueProblem::Unlisted, nsqd);

@@ -3,17 +3,19 @@
 //! The registry has the channels before any nsqd is asked. An nsqd shows a new topic before it requests the topic's
 //! channels, so it either reports the topic here, or gets the channels from the registry.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use super::comparison::{Names, Queue, QueueProblem, Registry, contains, format_name};
+use super::comparison::{Names, Queue, QueueProblem, contains, format_name};
 use super::hints::RECONNECT_ADVICE;
 use super::outcome::Outcome;
 use super::selection::is_connected;
-use super::survey::FleetSurvey;
+use super::survey::{FleetSurvey, Scope};
 use super::{ExaminedNsqd, Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each, warn_of_hidden};
 use crate::api::RegisteredNsqd;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
@@ -54,6 +56,9 @@ impl Fleet<'_> {
     }
 }
 
+/// The registry's channels of each wanted topic, which are read when the first nsqd needs them.
+type ListedChannels<'a> = BTreeMap<&'a str, OnceCell<Result<BTreeSet<String>, CliError>>>;
+
 struct Creation<'a> {
     fleet: &'a Fleet<'a>,
     /// The channels to create.
@@ -65,7 +70,7 @@ struct Creation<'a> {
 
 impl Creation<'_> {
     async fn run(&self, outcome: &mut Outcome) -> Result<(), CliError> {
-        let mut survey = FleetSurvey::default();
+        let mut survey = FleetSurvey::new(self.only_topic());
         let started_at = Instant::now();
         let mut rounds = 0;
         loop {
@@ -90,10 +95,12 @@ impl Creation<'_> {
                 tokio::time::sleep(REGISTRATION_DELAY).await;
                 continue;
             }
-            // An earlier round may be long ago, and a topic without channels gets all that are listed.
-            let read = retry(RETRY_TIMEOUT, async || self.read_registry().await);
-            survey.registry = self.unless_interrupted(read).await?;
-            let listed = &survey.registry.listed;
+            // An earlier round may be long ago, so the channels are read anew.
+            let listed = &self
+                .wanted
+                .keys()
+                .map(|topic| (topic.as_str(), OnceCell::new()))
+                .collect();
             let visit = async |nsqd: RegisteredNsqd| {
                 let mut created = Vec::new();
                 let visited = self.visit(&nsqd, listed, &mut created).await;
@@ -116,9 +123,18 @@ impl Creation<'_> {
         Ok(())
     }
 
-    async fn read_registry(&self) -> Result<Registry, CliError> {
-        let topics = self.wanted.keys().cloned().collect();
-        self.fleet.read_registry_of(topics).await
+    fn only_topic(&self) -> Option<&str> {
+        let first = self.wanted.keys().next().map(String::as_str);
+        first.filter(|_| self.wanted.len() == 1)
+    }
+
+    /// Reads the channels that an nsqd would get for a new topic.
+    async fn read_channels(&self, topic: &str) -> Result<BTreeSet<String>, CliError> {
+        let read = retry(RETRY_TIMEOUT, async || {
+            self.fleet.cluster.channels(topic).await
+        });
+        let channels = self.unless_interrupted(read).await?.body.channels;
+        Ok(channels.into_iter().collect())
     }
 
     async fn unless_interrupted<T>(
@@ -140,24 +156,32 @@ impl Creation<'_> {
     async fn visit(
         &self,
         nsqd: &RegisteredNsqd,
-        listed: &Names,
+        listed: &ListedChannels<'_>,
         created: &mut Vec<RegistrationKey>,
     ) -> Result<(NsqdStats, Option<String>), NsqdError> {
         self.check_interrupted()?;
-        let topics = &self.wanted;
-        let only_topic = topics.keys().next().filter(|_| topics.len() == 1);
         let ExaminedNsqd {
             client,
             stats,
             doubt,
-        } = self
-            .fleet
-            .examine(nsqd, only_topic.map(String::as_str))
-            .await?;
+        } = self.fleet.examine(nsqd, self.only_topic()).await?;
         for topic in &stats.topics {
-            let (Some(wanted), Some(listed)) = (topics.get(&topic.name), listed.get(&topic.name))
+            let (Some(wanted), Some(listed)) =
+                (self.wanted.get(&topic.name), listed.get(&*topic.name))
             else {
                 continue;
+            };
+            // Only a topic that gets its first channels gets all that are listed.
+            let listed = if topic.channels.is_empty() && !wanted.is_empty() {
+                let read = listed.get_or_init(|| self.read_channels(&topic.name)).await;
+                read.as_ref().map_err(|error| {
+                    format!(
+                        "cannot read the channels of {} from the registry: {error}",
+                        topic.name
+                    )
+                })?
+            } else {
+                &BTreeSet::new()
             };
             let plan = ChannelPlan::new(topic, wanted, listed);
             let mut recorder = Recorder {
@@ -178,23 +202,37 @@ impl Creation<'_> {
         Ok((stats, doubt))
     }
 
-    /// Warns of what keeps messages from the consumers of the wanted names, and cannot be mended by creating them.
-    async fn warn_of_remaining_problems(&self, mut survey: FleetSurvey) {
-        if survey
-            .queues()
-            .iter()
-            .any(|queue| queue.has(QueueProblem::Unlisted) && self.is_wanted(queue))
-        {
+    /// Adds the registry's side to the nsqds' reports.
+    async fn add_registry(&self, survey: &mut FleetSurvey) -> Result<(), CliError> {
+        if survey.reports.is_empty() {
+            return Ok(());
+        }
+        let scope = Scope {
+            topic: self.only_topic(),
+            ..Scope::default()
+        };
+        survey.registry = self.fleet.read_registry(&scope).await?;
+        let unlisted =
+            survey.differences(|queue| queue.has(QueueProblem::Unlisted) && self.is_wanted(queue));
+        if !unlisted.nsqds.is_empty() {
             // The name may be new, and the registration of a created channel also lists its topic again.
             tokio::time::sleep(REGISTRATION_DELAY).await;
-            match self.unless_interrupted(self.read_registry()).await {
-                Ok(registry) => survey.registry = registry,
-                Err(error) => {
-                    return print_note(&format!(
-                        "warning: cannot check that the names are registered and not paused: {error}"
-                    ));
-                }
-            }
+            self.fleet
+                .reread_registry(&mut survey.registry, &scope, &unlisted)
+                .await;
+        }
+        survey.registry.errors.first().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Warns of what keeps messages from the consumers of the wanted names, and cannot be mended by creating them.
+    async fn warn_of_remaining_problems(&self, mut survey: FleetSurvey) {
+        if let Err(error) = self
+            .unless_interrupted(self.add_registry(&mut survey))
+            .await
+        {
+            print_note(&format!(
+                "warning: cannot check that the names are registered: {error}"
+            ));
         }
         let mut needs_reconnect = false;
         for queue in survey.queues().iter().filter(|queue| self.is_wanted(queue)) {

@@ -23,7 +23,6 @@ use crate::api::RegisteredNsqd;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::{join_some, print_note};
 use crate::error::{CliError, FailureKind};
-use crate::net::address::join_host_port;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::text::escape::escape;
@@ -148,13 +147,7 @@ impl Deletion<'_> {
         if !cluster.exists(self.topic, None).await? {
             return Ok(None);
         }
-        let nsqds = cluster.explain(self.topic, None).await?.body.producers;
-        Ok(Some(
-            nsqds
-                .iter()
-                .map(|nsqd| join_host_port(&nsqd.broadcast_address, nsqd.tcp_port))
-                .collect(),
-        ))
+        self.fleet.registered_nsqds(self.topic).await.map(Some)
     }
 
     /// What the deletion does if the nsqds still have what they have reported.

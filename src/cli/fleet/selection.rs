@@ -13,8 +13,6 @@ pub(crate) enum Purpose {
     Change,
     /// A hidden nsqd may hold messages, so no sum is complete without it.
     Count,
-    /// `doctor` reports a hidden nsqd as such.
-    Diagnose,
     /// An nsqd that is hidden because its members are down needs new members most.
     UpdateLookupds,
 }
@@ -38,7 +36,7 @@ pub(crate) fn select(
     let mut selection = Selection::default();
     for nsqd in all {
         let is_included = match purpose {
-            Purpose::Change | Purpose::Diagnose => !nsqd.hidden,
+            Purpose::Change => !nsqd.hidden,
             Purpose::Count => true,
             Purpose::UpdateLookupds => !nsqd.hidden || is_stranded(&nsqd),
         };
@@ -124,7 +122,6 @@ mod tests {
     fn the_purpose_decides_about_hidden_nsqds() {
         for (purpose, expected) in [
             (Purpose::Change, "listed"),
-            (Purpose::Diagnose, "listed"),
             (Purpose::Count, "listed silent stranded"),
             (Purpose::UpdateLookupds, "listed stranded"),
         ] {

@@ -162,7 +162,10 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
     ] {
         let output = run_cli(&ports, args).expect_code(1);
         assert_eq!(output.stdout.contains(&finding), is_named, "{output:?}");
-        assert!(!output.stderr.contains("cannot check"), "{output:?}");
+        assert!(
+            !output.stdout.contains("cluster: cannot check"),
+            "{output:?}"
+        );
     }
 
     run_cli(&ports, &["nsqds", "update", "--yes"]).expect_stderr(0, "skipping 0.0.0.0");

@@ -543,7 +543,7 @@ fn an_nsqd_that_requires_tls_is_reached_with_its_own_ca_and_a_client_certificate
             .cli(&format!("{create} {wrong}"))
             .expect_stderr(1, "HTTPS fails");
     }
-    member.cli("doctor").expect_stderr(0, "--nsqd-ca-file");
+    member.cli("doctor").expect_stdout(0, "--nsqd-ca-file");
     for (command, result) in [
         (create, "nsqds changed: 1"),
         ("queues", "1/1"),

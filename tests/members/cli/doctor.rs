@@ -8,7 +8,7 @@ use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{assert_contains, free_port, mock_http, wait_for, wait_until};
+use crate::support::{assert_contains, free_port, http, mock_http, wait_for, wait_until};
 
 /// Announces an nsqd at 127.0.0.1 to these members.
 fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> {
@@ -20,11 +20,15 @@ fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> 
     sessions.collect()
 }
 
-/// Starts a server that responds to every request like nsqd's /info. Returns its port.
+/// Starts a server that responds like an nsqd without queues or lookupds. Returns its port.
 fn serve_info(tcp_port: u16) -> u16 {
     let info =
         format!(r#"{{"version":"1.3.0","broadcast_address":"127.0.0.1","tcp_port":{tcp_port}}}"#);
-    mock_http::serve(move |_, _| (200, info.clone()))
+    mock_http::serve(move |_, target| match target {
+        "/info" => (200, info.clone()),
+        _ if target.starts_with("/stats") => (200, r#"{"topics":[]}"#.into()),
+        _ => (200, "null".into()),
+    })
 }
 
 fn finding_kinds(output: &CommandOutput) -> Vec<String> {
@@ -49,9 +53,13 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
 
     let right = announce(&cluster.members, tcp_port, http_port);
     let output = wait_for("the new cluster is healthy", || {
-        Some(run_cli(&ports, &["doctor", "orders"])).filter(|output| output.code == Some(0))
+        Some(run_cli(&ports, &["doctor", "orders"]))
+            .filter(|output| output.stdout.starts_with("nothing is wrong"))
     });
     assert_eq!(output.stdout, "nothing is wrong: 3 members and 1 nsqd\n");
+    let last_line =
+        "checked only 1 of 3 members, because the others are missing from --endpoints\n";
+    run_cli(&ports[..1], &["doctor"]).expect_stderr(1, last_line);
 
     let twin = announce(&cluster.members, tcp_port, http_port);
     assert_eq!(diagnose(&ports), ["one-address"]);
@@ -175,11 +183,48 @@ fn the_text_is_a_summary_that_begins_with_the_worst_and_the_json_is_complete() {
     assert_contains(&output.stdout, "warning (50 times): t49/work: ");
     assert_contains(&output.stdout, "--output=json");
     assert_eq!(output.stdout.matches("(no-consumer)").count(), 1);
-    assert_contains(&output.stderr, "note (6 times): cannot check the queues of");
+    assert_contains(&output.stdout, "warning (6 times): ");
     let lines = output.stdout.lines().count() + output.stderr.lines().count();
     assert!(lines <= 15, "{output:?}");
 
     let output = run_cli(&ports, &["doctor", "--output=json"]).expect_code(1);
-    assert_eq!(output.json()["warnings"].as_array().unwrap().len(), 50);
-    assert_eq!(output.stderr.matches("cannot check the queues").count(), 6);
+    assert_eq!(output.json()["warnings"].as_array().unwrap().len(), 56);
+    assert_eq!(output.stdout.matches("cannot check its queues").count(), 6);
+}
+
+#[test]
+fn an_nsqd_that_sends_no_pings_is_named_although_lookups_hide_it() {
+    let member = Member::start_single(&["--inactive-producer-timeout=1s"]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    member.wait_until_lists("orders", &[]);
+    let warning = format!("{}: is hidden from consumers", nsqd.address);
+    member
+        .cli("doctor")
+        .expect_stdout(0, &warning)
+        .expect_stdout(0, "and found warnings");
+    member.cli("doctor orders").expect_stdout(1, &warning);
+    assert!(!member.cli("doctor mails").stdout.contains(&warning));
+}
+
+#[test]
+fn the_requests_to_members_do_not_grow_with_the_healthy_topics() {
+    let member = Member::start_single(&[]);
+    let names = Vec::from_iter((0..30).map(|number| format!("t{number}/work")));
+    let _nsqd = ImitatedNsqd::start(&member, &Vec::from_iter(names.iter().map(String::as_str)));
+    let file = member.data_path.with_file_name("topics.toml");
+    let topics = names.concat().replace("/work", " = ['work']\n");
+    std::fs::write(&file, format!("set = 'shop'\n[topics]\n{topics}")).unwrap();
+    let apply = format!("apply {} --on-nsqds", file.display());
+    member.cli(&apply).expect_code(0);
+    let (port, (sender, requests)) = (member.http_port, std::sync::mpsc::channel());
+    let proxy = mock_http::Server::start(move |method, target, _| {
+        sender.send(target.to_string()).unwrap();
+        let response = http::request_with_long_timeout(port, method, target).unwrap();
+        (response.status, response.body)
+    });
+    for command in ["doctor", "queues", &apply] {
+        run_cli(&[proxy.port], &Vec::from_iter(command.split(' '))).expect_code(0);
+        let requests = Vec::from_iter(requests.try_iter());
+        assert!(requests.len() < names.len(), "{command}: {requests:?}");
+    }
 }

@@ -61,6 +61,17 @@ messages: 547, nsqds: 2
 }
 
 #[test]
+fn an_incomplete_channel_comes_before_longer_queues_and_other_problems() {
+    let member = start();
+    let first = ImitatedNsqd::start(&member, &["orders/billing", "orders/fraud"]);
+    let _second = ImitatedNsqd::start(&member, &["orders/billing"]);
+    first.state().channel("orders", "billing").depth = 9;
+    let table = member.cli("queues").expect_code(0).stdout;
+    let row = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
+    assert_eq!(row.join(" "), "orders fraud 0 0 1/2 no incomplete");
+}
+
+#[test]
 fn a_negative_depth_makes_the_sum_a_lower_bound() {
     let member = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
@@ -84,8 +95,8 @@ fn queues_is_incomplete_without_a_quorum() {
 #[test]
 fn a_gap_is_shown_until_it_is_closed() {
     let member = start();
-    let [lacking, complete] =
-        ["orders/other", "orders/billing"].map(|name| ImitatedNsqd::start(&member, &[name]));
+    let [lacking, complete] = ["orders/tail#ephemeral", "orders/billing"]
+        .map(|name| ImitatedNsqd::start(&member, &[name]));
     let gaps = || {
         let page = member.get_with_retry("/metrics");
         ["starting", "running"]
@@ -159,9 +170,11 @@ fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
 fn a_channel_that_is_created_during_the_survey_is_not_said_to_get_no_messages() {
     let member = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    member.post_ok("/channel/create?topic=orders&channel=fresh");
     nsqd.intercept(|path, state| {
         (path == "/stats").then(|| {
             let stats = state.stats().to_string();
+            state.create("orders", "fresh");
             state.create("orders", &format!("fresh{}", state.requests.len()));
             (200, stats)
         })

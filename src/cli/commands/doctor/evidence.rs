@@ -1,26 +1,33 @@
 //! Holds what `raftlookupd doctor` has learned about the members and the nsqds. PURE.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::api::{PinnedName, Producer, RepairStatus};
+use crate::api::{Producer, RegisteredNsqd, RepairStatus};
 use crate::cli::fleet::lookupds::LookupdEntry;
-use crate::net::address::{is_loopback_host, join_host_port, split_host_port};
+use crate::cli::fleet::survey::FleetSurvey;
+use crate::net::address::{is_loopback_host, split_host_port};
 
 /// All collected data.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     /// One for each endpoint.
     pub(super) members: Vec<SurveyedMember>,
-    /// The topic to check, if only one.
-    pub(super) topic: Option<String>,
-    pub(super) topics: Vec<String>,
+    /// The registry, and the queues of the nsqds.
+    pub(super) survey: FleetSurvey,
+    /// The listed nsqds: all, or those of the surveyed topic.
     pub(super) nsqds: Vec<SurveyedNsqd>,
-    /// The addresses of the nsqds that are hidden because their members are down, each with these members.
-    pub(super) hidden: BTreeMap<String, Vec<String>>,
-    /// The declared and pinned names.
-    pub(super) pinned: Vec<PinnedName>,
-    /// What could not be checked, and why. The other checks are useful without these.
-    pub(super) skipped_checks: Vec<String>,
+    /// The same for the nsqds that lookups omit.
+    pub(super) hidden: Vec<RegisteredNsqd>,
+    /// The checks outside the survey that could not run.
+    pub(super) skipped_checks: Vec<SkippedCheck>,
+}
+
+#[derive(Debug)]
+pub(super) struct SkippedCheck {
+    /// The endpoint, the nsqd or the cluster.
+    pub(super) about: String,
+    pub(super) subject: &'static str,
+    pub(super) reason: String,
 }
 
 impl Evidence {
@@ -31,7 +38,15 @@ impl Evidence {
 
     /// Whether the doctor checks this topic.
     pub(super) fn covers(&self, topic: &str) -> bool {
-        self.topic.as_ref().is_none_or(|wanted| wanted == topic)
+        self.survey
+            .topic
+            .as_ref()
+            .is_none_or(|wanted| wanted == topic)
+    }
+
+    /// Whether any member repairs channels.
+    pub(super) fn has_repairs(&self) -> bool {
+        self.reports().any(|report| report.repairs.is_some())
     }
 
     pub(super) fn member_count(&self) -> usize {
@@ -51,7 +66,7 @@ impl Evidence {
     /// Returns the address at which a member listens, if the member waits there for the ports of an nsqlookupd: it
     /// listens only on loopback, does not respond at the address that it announces, and has no nsqds.
     pub(super) fn spare_address<'a>(&self, member: &'a MemberReport) -> Option<&'a str> {
-        let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members).flatten();
+        let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
         let address = member.tcp_listen_address.as_deref()?;
         let is_spare = has_loopback_host(address)
             && !member.announces_loopback()
@@ -85,11 +100,11 @@ impl Evidence {
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
         // With a topic, the nsqds of other topics were not surveyed.
-        if self.topic.is_some() || self.is_swapping() {
+        if self.survey.topic.is_some() || self.is_swapping() {
             return Vec::new();
         }
         let members = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
-        let used: BTreeSet<&String> = members.flatten().collect();
+        let used: BTreeSet<&String> = members.collect();
         self.reports()
             .filter(|report| !used.is_empty() && !used.contains(&report.name))
             .map(|report| &*report.name)
@@ -114,6 +129,7 @@ pub(super) struct MemberReport {
     pub(super) member_names: Vec<String>,
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
+    pub(super) has_quorum: bool,
     pub(super) problems: Vec<String>,
     /// Differences between the security settings of the members.
     pub(super) warnings: Vec<String>,
@@ -152,14 +168,10 @@ pub(super) enum ChannelsError {
 /// A listed nsqd.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SurveyedNsqd {
-    pub(super) host: String,
-    pub(super) tcp_port: u16,
     /// All that it has announced.
     pub(super) producer: Producer,
-    /// For each of its topics, whether a tombstone hides it.
-    pub(super) tombstones: BTreeMap<String, bool>,
-    /// The members that have a connection from it; `None` if no member reports that.
-    pub(super) members: Option<BTreeSet<String>>,
+    /// The members that have a connection from it.
+    pub(super) members: BTreeSet<String>,
     /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
     pub(super) remote_members: BTreeSet<String>,
     /// Where these connections come from.
@@ -172,14 +184,13 @@ pub(super) struct SurveyedNsqd {
 
 impl SurveyedNsqd {
     pub(super) fn address(&self) -> String {
-        join_host_port(&self.host, self.tcp_port)
+        self.producer.address()
     }
 
     /// Whether each member to which the nsqd is connected is recognized among its lookupds. Otherwise, any other entry
     /// may lead to a member: through a proxy or a Service, or by a name that only the nsqd can resolve.
     pub(super) fn has_entry_for_each_member(&self) -> bool {
-        let mut members = self.members.iter().flatten();
-        members.all(|member| {
+        self.members.iter().all(|member| {
             let mut recognized = self.lookupds.iter().flat_map(|entry| &entry.member);
             recognized.any(|name| name == member)
         })

@@ -1,22 +1,22 @@
 //! Evaluates what `raftlookupd doctor` has collected. Each module has the checks of one subject. PURE.
-//!
-//! The command's help lists the kinds of findings.
 
 mod members;
 mod names;
 mod nsqds;
-pub(super) mod queues;
-pub(super) mod repairs;
+mod queues;
+mod repairs;
+mod unchecked;
 
 use serde::Serialize;
 
 use super::evidence::Evidence;
+use super::kind::Kind;
 use crate::cli::output::join_some;
 
 /// Something that is wrong, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Finding {
-    pub(super) kind: &'static str,
+pub(super) struct Finding {
+    pub(super) kind: Kind,
     /// The member, nsqd or topic.
     about: String,
     problem: String,
@@ -27,7 +27,7 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    pub(super) fn new(kind: &'static str, about: &str, problem: String, advice: &str) -> Finding {
+    pub(super) fn new(kind: Kind, about: &str, problem: String, advice: &str) -> Finding {
         Finding {
             kind,
             about: about.into(),
@@ -57,12 +57,15 @@ impl Finding {
     }
 }
 
-/// Returns the findings, those about members first.
+/// Returns the errors and the warnings, those about members first.
 pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut findings = Vec::new();
     members::check(evidence, &mut findings);
     names::check(evidence, &mut findings);
     nsqds::check(evidence, &mut findings);
+    repairs::check(evidence, &mut findings);
+    queues::check(evidence, &mut findings);
+    unchecked::check(evidence, &mut findings);
     findings
 }
 
@@ -75,10 +78,10 @@ fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use super::*;
-    use crate::api::Producer;
+    use crate::api::{Producer, RegisteredNsqd};
     use crate::cli::commands::doctor::evidence::{
         ChannelsError, MemberReport, ProbeResult, SurveyedMember, SurveyedNsqd,
     };
@@ -91,6 +94,7 @@ mod tests {
             initial_cluster: vec!["a=h1:1".into(), "b=h2:1".into()],
             member_names: vec!["a".into(), "b".into()],
             applied_index: 7,
+            has_quorum: true,
             state_hash: "aa".into(),
             http_address: format!("{name}:4161"),
             ..MemberReport::default()
@@ -102,41 +106,51 @@ mod tests {
             endpoint: format!("http://{name}:4161"),
             report: Ok(report(name)),
         };
-        Evidence {
+        let mut evidence = Evidence {
             members: vec![member("a"), member("b")],
-            topic: None,
-            topics: vec!["orders".into(), "mails".into()],
             nsqds: vec![SurveyedNsqd {
-                producer: Producer::default(),
+                producer: Producer {
+                    broadcast_address: "nsqd1".into(),
+                    tcp_port: 4150,
+                    ..Producer::default()
+                },
                 lookupds: Vec::new(),
-                host: "nsqd1".into(),
-                tcp_port: 4150,
-                tombstones: [("orders".into(), false)].into(),
-                members: Some(["a".into(), "b".into()].into()),
+                members: ["a".into(), "b".into()].into(),
                 remote_members: ["a".into(), "b".into()].into(),
                 origins: ["10.0.0.7".into()].into(),
                 probe: Some(ProbeResult::Identified),
             }],
-            hidden: BTreeMap::new(),
-            pinned: Vec::new(),
-            skipped_checks: Vec::new(),
-        }
+            ..Evidence::default()
+        };
+        register(&mut evidence, "nsqd1:4150", "orders", false);
+        register(&mut evidence, "nsqd1:4150", "mails", false);
+        evidence
     }
 
-    /// Modifies the evidence of a healthy site, and checks the kinds of the findings, which the help must list.
+    fn register(evidence: &mut Evidence, nsqd: &str, topic: &str, is_tombstoned: bool) {
+        let registry = &mut evidence.survey.registry;
+        registry.listed.entry(topic.into()).or_default();
+        let nsqd = registry.nsqds.entry(nsqd.into()).or_default();
+        nsqd.topics.insert(topic.into(), is_tombstoned);
+    }
+
+    fn hide_nsqd(evidence: &mut Evidence, members: &[&str], absent_members: &[&str]) {
+        let to_strings = |names: &[&str]| names.iter().map(ToString::to_string).collect();
+        evidence.hidden.push(RegisteredNsqd {
+            hidden: true,
+            members: to_strings(members),
+            absent_members: to_strings(absent_members),
+            ..RegisteredNsqd::default()
+        });
+    }
+
+    /// Modifies the evidence of a healthy site, and checks the kinds of the findings.
     #[track_caller]
-    fn assert_finds(expected: &[&str], change: impl FnOnce(&mut Evidence)) {
+    fn assert_finds(expected: &[Kind], change: impl FnOnce(&mut Evidence)) {
         let mut evidence = healthy_evidence();
         change(&mut evidence);
         let kinds: Vec<_> = diagnose(&evidence).iter().map(|one| one.kind).collect();
         assert_eq!(kinds, expected);
-        for kind in kinds {
-            let entry = format!("\n  {kind} ");
-            assert!(
-                crate::cli::commands::doctor::HELP.contains(&entry),
-                "{kind}"
-            );
-        }
     }
 
     fn report_of(evidence: &mut Evidence, member: usize) -> &mut MemberReport {
@@ -151,47 +165,49 @@ mod tests {
 
     #[test]
     fn a_problem_that_several_members_report_is_one_finding() {
-        for (first, second, count) in [
-            ("3 is down for 900 ms: help", "3 is down for 1.2 s: help", 1),
-            ("3 is down for 4.2 s", "4 is down for 4.2 s", 2),
-        ] {
-            assert_finds(&vec!["cluster"; count], |evidence| {
-                report_of(evidence, 0).problems.push(first.into());
-                report_of(evidence, 1).problems.push(second.into());
-            });
-        }
+        assert_finds(&[Kind::Cluster], |evidence| {
+            report_of(evidence, 0)
+                .problems
+                .push("c is down for 900 ms".into());
+            report_of(evidence, 1)
+                .problems
+                .push("c is down for 1.2 s".into());
+        });
     }
 
     #[test]
     fn member_problems_are_found() {
-        assert_finds(&["member-silent"], |evidence| {
+        assert_finds(&[Kind::MemberSilent], |evidence| {
             evidence.members[1].report = Err("refused".into());
         });
-        let check = |expected: &[&str], change: fn(&mut MemberReport)| {
+        let check = |expected: &[Kind], change: fn(&mut MemberReport)| {
             assert_finds(expected, |evidence| change(report_of(evidence, 1)));
         };
-        check(&["members-unasked"], |b| b.member_names.push("c".into()));
-        check(&["members-differ"], |b| b.cluster_id = "2f".into());
-        check(&["members-differ"], |b| b.state_hash = "bb".into());
+        check(&[Kind::MembersUnasked], |b| b.member_names.push("c".into()));
+        check(&[Kind::MembersDiffer], |b| b.cluster_id = "2f".into());
+        check(&[Kind::MembersDiffer], |b| b.state_hash = "bb".into());
         check(&[], |b| (b.applied_index, b.state_hash) = (6, "bb".into()));
-        check(&["lists-differ"], |b| b.initial_cluster.truncate(1));
+        check(&[Kind::ListsDiffer], |b| b.initial_cluster.truncate(1));
         check(&[], |b| b.initial_cluster.clear());
-        check(&["cluster"], |b| b.problems.push("b is away".into()));
-        check(&["channels-refused"], |b| {
+        check(&[Kind::Unchecked], |b| b.name = "a".into());
+        check(&[Kind::Cluster], |b| b.problems.push("b is away".into()));
+        check(&[Kind::ChannelsRefused], |b| {
             b.channels_error = Some(ChannelsError::Denied);
         });
-        check(&["member-address"], |b| {
+        check(&[Kind::MemberAddress], |b| {
             b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
         });
-        check(&["member-address"], |b| b.http_address = "[::1]:1".into());
+        check(&[Kind::MemberAddress], |b| {
+            b.http_address = "[::1]:1".into()
+        });
     }
 
     #[test]
     fn a_swap_in_place_gets_no_advice_that_would_break_it() {
         // a has the ports of its nsqlookupd, and b does not have them yet.
         let mut evidence = healthy_evidence();
-        evidence.nsqds[0].members = Some(["a".into()].into());
-        evidence.hidden = [("nsqd2:4150".into(), vec!["c".into()])].into();
+        evidence.nsqds[0].members = ["a".into()].into();
+        hide_nsqd(&mut evidence, &[], &["c"]);
         report_of(&mut evidence, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
         let b = report_of(&mut evidence, 1);
         b.tcp_listen_address = Some("127.0.0.1:5160".into());
@@ -207,9 +223,9 @@ mod tests {
         assert_eq!(evidence.unused_members(), [""; 0]);
 
         // A member on loopback that has nsqds, or that announces loopback, serves its own machine.
-        evidence.nsqds[0].members = Some(["b".into()].into());
+        evidence.nsqds[0].members = ["b".into()].into();
         assert!(!evidence.is_swapping());
-        evidence.nsqds[0].members = Some(["a".into()].into());
+        evidence.nsqds[0].members = ["a".into()].into();
         report_of(&mut evidence, 1).http_address = "127.0.0.1:5161".into();
         assert!(!evidence.is_swapping());
         // A proxy on its machine can serve the address that the member announces.
@@ -223,17 +239,22 @@ mod tests {
     fn nsqd_address_problems_are_found() {
         let reason = || "reason".to_string();
         for (probe, kind) in [
-            (ProbeResult::Unresolved(reason()), "address-unknown"),
-            (ProbeResult::Unusable(reason()), "address-unusable"),
-            (ProbeResult::Unreachable(reason()), "unreachable"),
-            (ProbeResult::HttpUnreachable(reason()), "http-unreachable"),
-            (ProbeResult::OtherNsqd(reason()), "another-nsqd"),
+            (ProbeResult::Unresolved(reason()), Kind::AddressUnknown),
+            (ProbeResult::Unusable(reason()), Kind::AddressUnusable),
+            (ProbeResult::Unreachable(reason()), Kind::Unreachable),
+            (
+                ProbeResult::HttpUnreachable(reason()),
+                Kind::HttpUnreachable,
+            ),
+            (ProbeResult::OtherNsqd(reason()), Kind::AnotherNsqd),
         ] {
             assert_finds(&[kind], |evidence| evidence.nsqds[0].probe = Some(probe));
         }
-        let local = |evidence: &mut Evidence| evidence.nsqds[0].host = "127.0.0.1".into();
-        assert_finds(&["address-unusable"], local);
-        assert_finds(&["address-unusable"], |evidence| {
+        let local = |evidence: &mut Evidence| {
+            evidence.nsqds[0].producer.broadcast_address = "127.0.0.1".into()
+        };
+        assert_finds(&[Kind::AddressUnusable], local);
+        assert_finds(&[Kind::AddressUnusable], |evidence| {
             local(evidence);
             evidence.nsqds[0].probe = Some(ProbeResult::Unreachable(reason()));
         });
@@ -249,7 +270,7 @@ mod tests {
     #[test]
     fn a_container_id_is_recognised() {
         let mut evidence = healthy_evidence();
-        evidence.nsqds[0].host = "3f2a9c01b7de".into();
+        evidence.nsqds[0].producer.broadcast_address = "3f2a9c01b7de".into();
         evidence.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
         assert!(diagnose(&evidence)[0].problem.contains("id of a container"));
     }
@@ -258,13 +279,13 @@ mod tests {
     fn one_member_is_enough_behind_the_balancer_that_all_members_announce() {
         for (dialled, announced_by_b, expected) in [
             ("balancer:4160", "balancer:4161", &[][..]),
-            ("a:4160", "balancer:4161", &["one-member"]),
-            ("balancer:4160", "balancer:4261", &["one-member"]),
+            ("a:4160", "balancer:4161", &[Kind::OneMember]),
+            ("balancer:4160", "balancer:4261", &[Kind::OneMember]),
         ] {
             assert_finds(expected, |evidence| {
                 report_of(evidence, 0).http_address = "balancer:4161".into();
                 report_of(evidence, 1).http_address = announced_by_b.into();
-                evidence.nsqds[0].members = Some(["a".into()].into());
+                evidence.nsqds[0].members = ["a".into()].into();
                 evidence.nsqds[0].lookupds = vec![LookupdEntry {
                     address: dialled.into(),
                     member: None,
@@ -277,55 +298,55 @@ mod tests {
 
     #[test]
     fn nsqd_registration_problems_are_found() {
-        assert_finds(&["one-member"], |evidence| {
+        assert_finds(&[Kind::OneMember], |evidence| {
             assert!(evidence.unused_members().is_empty());
-            evidence.nsqds[0].members.as_mut().unwrap().remove("b");
+            evidence.nsqds[0].members.remove("b");
             assert_eq!(evidence.unused_members(), ["b"]);
-            evidence.topic = Some("orders".into());
+            evidence.survey.topic = Some("orders".into());
             assert!(evidence.unused_members().is_empty());
         });
-        assert_finds(&["no-member"], |evidence| {
-            evidence.nsqds[0].members = Some(BTreeSet::new());
+        assert_finds(&[Kind::NoMember], |evidence| {
+            evidence.nsqds[0].members = BTreeSet::new();
         });
-        assert_finds(&[], |evidence| evidence.nsqds[0].members = None);
-        assert_finds(&["one-address"], |evidence| {
+
+        assert_finds(&[Kind::OneAddress], |evidence| {
             evidence.nsqds[0].origins.insert("10.0.0.8".into());
         });
         assert_finds(&[], |evidence| {
             evidence.nsqds[0].origins.insert("[fd00::7]".into());
         });
-        let hidden = [("nsqd2:4150".into(), vec!["c".into()])];
-        assert_finds(&["hidden"], |evidence| evidence.hidden = hidden.into());
-        let has_left_a = [("nsqd2:4150".into(), vec!["a".into(), "c".into()])];
-        assert_finds(&[], |evidence| evidence.hidden = has_left_a.into());
+        assert_finds(&[Kind::Hidden], |evidence| hide_nsqd(evidence, &[], &["c"]));
+        assert_finds(&[], |evidence| hide_nsqd(evidence, &[], &["a", "c"]));
+        assert_finds(&[Kind::NoPings], |evidence| {
+            hide_nsqd(evidence, &["a"], &["b"])
+        });
     }
 
     #[test]
     fn a_topic_is_reported_if_all_its_nsqds_are_tombstoned() {
-        let hide = |evidence: &mut Evidence| {
-            evidence.nsqds[0].tombstones = [("orders".into(), true)].into()
-        };
-        assert_finds(&["tombstoned"], hide);
+        let hide = |evidence: &mut Evidence| register(evidence, "nsqd1:4150", "orders", true);
+        assert_finds(&[Kind::Tombstoned], hide);
         assert_finds(&[], |evidence| {
-            evidence.nsqds.push(evidence.nsqds[0].clone());
+            register(evidence, "nsqd2:4150", "orders", false);
             hide(evidence);
         });
         assert_finds(&[], |evidence| {
             hide(evidence);
-            evidence.topic = Some("mails".into());
+            evidence.survey.topic = Some("mails".into());
         });
     }
 
     #[test]
     fn unknown_and_similar_names_are_found() {
-        let add_similar = |evidence: &mut Evidence| evidence.topics.push("Orders".into());
-        assert_finds(&["names-alike"], add_similar);
+        let add_similar =
+            |evidence: &mut Evidence| register(evidence, "nsqd1:4150", "Orders", false);
+        assert_finds(&[Kind::NamesAlike], add_similar);
         assert_finds(&[], |evidence| {
             add_similar(evidence);
-            evidence.topic = Some("mails".into());
+            evidence.survey.topic = Some("mails".into());
         });
-        assert_finds(&["no-such-topic"], |evidence| {
-            evidence.topic = Some("order".into());
+        assert_finds(&[Kind::NoSuchTopic], |evidence| {
+            evidence.survey.topic = Some("order".into());
             evidence.nsqds.clear();
         });
     }
@@ -356,7 +377,32 @@ mod tests {
         report_of(&mut evidence, 1).problems = vec!["full disk".into(), "no leader".into()];
         assert_eq!(
             members::reported_problems(&evidence),
-            ["full disk", "according to b: no leader"]
+            ["full disk", "no leader"]
+        );
+        report_of(&mut evidence, 1).has_quorum = false;
+        assert_eq!(
+            members::reported_problems(&evidence),
+            [
+                "according to a: full disk",
+                "according to b: full disk",
+                "according to b: no leader"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_finding_about_an_address_names_the_machine() {
+        let mut evidence = healthy_evidence();
+        evidence.nsqds[0].producer = Producer {
+            broadcast_address: "127.0.0.1".into(),
+            hostname: "worker-17".into(),
+            remote_address: "[fd00::7]:50000".into(),
+            ..Producer::default()
+        };
+        let problem = &diagnose(&evidence)[0].problem;
+        assert!(
+            problem.ends_with("(host worker-17, registered from fd00::7)"),
+            "{problem}"
         );
     }
 }

@@ -1,75 +1,77 @@
-//! Visits the nsqds for `raftlookupd doctor`.
+//! Adds the checks of `raftlookupd doctor` to the survey's first visit to each nsqd.
 
-use std::time::Duration;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 
-use tokio::time::{Instant, timeout, timeout_at};
-
-use super::evidence::{ProbeResult, SurveyedNsqd};
-use crate::cli::fleet::lookupds::LookupdClassifier;
-use crate::cli::fleet::selection::{Purpose, select};
-use crate::cli::fleet::survey::FleetSurvey;
-use crate::cli::fleet::{Fleet, visit_each};
+use super::evidence::ProbeResult;
+use crate::api::{Producer, RegisteredNsqd};
+use crate::cli::fleet::lookupds::{LookupdClassifier, LookupdEntry};
+use crate::cli::fleet::survey::{FleetSurvey, Scope};
+use crate::cli::fleet::{Fleet, require_session};
+use crate::error::CliError;
 use crate::http_client::dial::resolve;
 use crate::nsqd::client::{
     NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
 };
 
-/// Timeout for all probes together. The nsqds that have not been probed by then are not evaluated.
-const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Connects to each nsqd as a consumer would, and checks its list of lookupds.
-pub(super) async fn probe_all(fleet: &Fleet<'_>, nsqds: &mut [SurveyedNsqd]) {
-    let deadline = Instant::now() + TOTAL_TIMEOUT;
-    let classifier = lookupd_classifier(fleet).await;
-    let visit = async |nsqd: &mut SurveyedNsqd| {
-        let client = probe(fleet, nsqd).await;
-        nsqd.probe = Some(
-            client
-                .as_ref()
-                .err()
-                .cloned()
-                .unwrap_or(ProbeResult::Identified),
-        );
-        if let (Ok(Some(client)), Some(classifier)) = (client, &classifier) {
-            nsqd.lookupds = classifier
-                .entries(&client, &nsqd.producer)
-                .await
-                .unwrap_or_default();
-        }
-    };
-    let _ = timeout_at(deadline, visit_each("probing nsqds", nsqds, visit)).await;
+/// What a visit has found, apart from the queues.
+pub(super) struct Probe {
+    pub(super) result: ProbeResult,
+    /// Empty if the nsqd's HTTP port cannot be reached, which the survey reports.
+    pub(super) lookupds: Result<Vec<LookupdEntry>, String>,
 }
 
-/// Asks all listed nsqds for their queues, because the registry may not know which of them have the topic. The other
-/// checks are useful without this one.
-pub(super) async fn survey_queues(
+/// Takes the survey, and probes the nsqds that consumers would dial. The probes are by address.
+pub(super) async fn survey_and_probe(
     fleet: &Fleet<'_>,
-    topic: Option<&str>,
-) -> Result<FleetSurvey, String> {
-    let evidence = async {
-        // A stale registry would lack names that the nsqds have registered.
-        fleet.cluster.check_quorum().await?;
-        let selection = select(fleet.cluster.all_nsqds().await?, Purpose::Diagnose, &[])?;
-        fleet.survey(&selection.to_visit, topic).await
+    scope: &Scope<'_>,
+) -> Result<(FleetSurvey, BTreeMap<String, Probe>), CliError> {
+    let classifier = lookupd_classifier(fleet).await;
+    let probes = RefCell::new(BTreeMap::new());
+    let connect = async |nsqd: &RegisteredNsqd, may_have_topic: bool| {
+        if nsqd.hidden || !may_have_topic {
+            return fleet.connect_if_registered(nsqd).await;
+        }
+        let (dialled, client) = tokio::join!(dial_tcp_port(&nsqd.producer), fleet.connect(nsqd));
+        let result = dialled.err().unwrap_or_else(|| classify_http(&client));
+        let lookupds = match (&client, &classifier) {
+            (Err(_), _) => Ok(Vec::new()),
+            (Ok(_), Err(reason)) => Err(reason.clone()),
+            (Ok(client), Ok(classifier)) => {
+                let entries = classifier.entries(client, &nsqd.producer).await;
+                entries.map_err(|error| error.to_string())
+            }
+        };
+        probes
+            .borrow_mut()
+            .insert(nsqd.producer.address(), Probe { result, lookupds });
+        require_session(nsqd)?;
+        client
     };
-    match timeout(TOTAL_TIMEOUT, evidence).await {
-        // Further lines repeat the cluster's problems, which are findings.
-        Ok(evidence) => evidence.map_err(|error| error.reason.lines().take(1).collect()),
-        Err(_) => Err("that takes more than a minute; see raftlookupd queues".into()),
-    }
+    let survey = fleet.survey_with(scope, connect).await?;
+    Ok((survey, probes.into_inner()))
 }
 
-/// Returns `None` unless all members' addresses are known, or a member that is down would pass for a former one.
-async fn lookupd_classifier(fleet: &Fleet<'_>) -> Option<LookupdClassifier> {
-    let members = fleet.cluster.members().await.ok()?.body.members;
-    let addresses = members
+/// Fails unless all members' addresses are known, or a member that is down would pass for a former one.
+async fn lookupd_classifier(fleet: &Fleet<'_>) -> Result<LookupdClassifier, String> {
+    let listed = fleet.cluster.members().await;
+    let listed = listed.map_err(|error| format!("the members cannot be listed: {error}"))?;
+    let addresses = listed
+        .body
+        .members
         .into_iter()
-        .map(|member| Some((member.name, member.tcp_address?)));
-    Some(LookupdClassifier::new(addresses.collect::<Option<_>>()?).await)
+        .map(|member| match member.tcp_address {
+            Some(address) => Ok((member.name, address)),
+            None => Err(format!("{} has not reported its address", member.name)),
+        });
+    Ok(LookupdClassifier::new(addresses.collect::<Result<_, _>>()?).await)
 }
 
-async fn probe(fleet: &Fleet<'_>, nsqd: &SurveyedNsqd) -> Result<Option<NsqdClient>, ProbeResult> {
-    let addresses = resolve(&nsqd.host, nsqd.tcp_port, STEP_TIMEOUT)
+/// Connects as a consumer would.
+async fn dial_tcp_port(nsqd: &Producer) -> Result<(), ProbeResult> {
+    // An nsqd can announce any number. Nothing listens on port 0.
+    let port = nsqd.tcp_port.try_into().unwrap_or_default();
+    let addresses = resolve(&nsqd.broadcast_address, port, STEP_TIMEOUT)
         .await
         .map_err(|error| ProbeResult::Unresolved(error.to_string()))?;
     if let Some(first) = addresses.first()
@@ -79,16 +81,20 @@ async fn probe(fleet: &Fleet<'_>, nsqd: &SurveyedNsqd) -> Result<Option<NsqdClie
     }
     try_addresses(&addresses, check_connect)
         .await
-        .map_err(ProbeResult::Unreachable)?;
-    match NsqdClient::connect(&nsqd.producer, &fleet.tls).await {
-        Ok(client) => Ok(Some(client)),
-        // Only an nsqd responds like this, and consumers may have certificates that this command lacks.
-        Err(NsqdError::TlsRequired(_) | NsqdError::HttpsFails(_)) => Ok(None),
-        Err(NsqdError::OtherNsqd(other)) => Err(ProbeResult::OtherNsqd(other)),
+        .map_err(ProbeResult::Unreachable)
+}
+
+fn classify_http(connected: &Result<NsqdClient, NsqdError>) -> ProbeResult {
+    match connected {
+        // Only an nsqd responds with these errors, and consumers may have certificates that this command lacks.
+        Ok(_) | Err(NsqdError::TlsRequired(_) | NsqdError::HttpsFails(_)) => {
+            ProbeResult::Identified
+        }
+        Err(NsqdError::OtherNsqd(other)) => ProbeResult::OtherNsqd(other.clone()),
         // The finding names the port itself.
         Err(NsqdError::Unreachable { reason, .. } | NsqdError::ResponseLost { reason, .. }) => {
-            Err(ProbeResult::HttpUnreachable(reason))
+            ProbeResult::HttpUnreachable(reason.clone())
         }
-        Err(error) => Err(ProbeResult::HttpUnreachable(error.to_string())),
+        Err(error) => ProbeResult::HttpUnreachable(error.to_string()),
     }
 }

@@ -1,32 +1,97 @@
-//! Queries each endpoint, as consumers and new nsqds would.
+//! Collects the evidence: queries each endpoint, as consumers and new nsqds would, and then takes the survey.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::evidence::{ChannelsError, Evidence, MemberReport, SurveyedMember, SurveyedNsqd};
-use crate::api::{ClusterHealth, ListedNsqd, PinnedNames, Producer};
+use super::evidence::{
+    ChannelsError, Evidence, MemberReport, SkippedCheck, SurveyedMember, SurveyedNsqd,
+};
+use super::probe::survey_and_probe;
+use crate::api::{ClusterHealth, ClusterStatus, RegisteredNsqd};
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
-use crate::cli::fleet::selection::is_stranded;
+use crate::cli::fleet::Fleet;
+use crate::cli::fleet::survey::Scope;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
-use crate::net::address::{is_loopback, join_host_port, split_host_port};
+use crate::net::address::{is_loopback, split_host_port};
 use crate::nsqd::client::{STEP_TIMEOUT, try_addresses};
 
 /// The same timeout as nsqd's for its request for channels.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Queries all endpoints.
-pub(super) async fn survey_cluster(
+/// Timeout for one look at all nsqds.
+const VISITS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fails if no endpoint responds, or if none can list the topics and nsqds.
+pub(super) async fn collect_evidence(
+    client_args: &ClientArgs,
+    nsqd_tls_args: &NsqdTlsArgs,
+    topic: Option<&str>,
+) -> Result<Evidence, CliError> {
+    let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
+    let tls = nsqd_tls_args.client_config().map_err(CliError::other)?;
+    let mut evidence = Evidence::default();
+    let responding = query_members(&client, client_args, topic, &mut evidence).await?;
+    let (registered, surveyed) = list_nsqds(&client, &responding, &mut evidence).await;
+
+    // The survey does not wait again for the endpoints that are silent.
+    let client = client.with_endpoints(
+        responding
+            .into_iter()
+            .map(|(endpoint, _)| endpoint)
+            .collect(),
+    );
+    let scope = Scope {
+        nsqds: &registered,
+        // A member that cannot commit is the only one that knows of its new nsqds.
+        is_partial: !evidence.skipped_checks.is_empty() || !evidence.unreached_members().is_empty(),
+        topic,
+        needs_quorum: true,
+        timeout: Some(VISITS_TIMEOUT),
+    };
+    let fleet = Fleet {
+        cluster: &client,
+        tls,
+    };
+    let (survey, mut probes) = survey_and_probe(&fleet, &scope)
+        .await
+        .map_err(|error| survey_error(&[error]))?;
+
+    for (registered, mut nsqd) in registered.into_iter().zip(surveyed) {
+        if !survey.registry.may_concern(&nsqd.address(), topic) {
+            continue;
+        }
+        if registered.hidden {
+            evidence.hidden.push(registered);
+            continue;
+        }
+        if let Some((about, probe)) = probes.remove_entry(&nsqd.address()) {
+            nsqd.probe = Some(probe.result);
+            match probe.lookupds {
+                Ok(entries) => nsqd.lookupds = entries,
+                Err(reason) => evidence.skipped_checks.push(SkippedCheck {
+                    about,
+                    subject: "its lookupds",
+                    reason,
+                }),
+            }
+        }
+        evidence.nsqds.push(nsqd);
+    }
+    Ok(Evidence { survey, ..evidence })
+}
+
+/// Records what each endpoint says. Returns the responding endpoints of one cluster, those with a leader first.
+async fn query_members(
     client: &ClusterClient,
     client_args: &ClientArgs,
     topic: Option<&str>,
-) -> Result<Evidence, CliError> {
-    let mut members = Vec::new();
-    let mut responding = Vec::new();
+    evidence: &mut Evidence,
+) -> Result<Vec<(Address, ClusterStatus)>, CliError> {
     let mut failures = Vec::new();
     let mut statuses = Vec::new();
     for endpoint in &client_args.endpoints {
@@ -40,53 +105,96 @@ pub(super) async fn survey_cluster(
             }
             Err(error) => Err(error.clone()),
         };
-        match &report {
-            Ok(_) => responding.extend(status.iter().map(|status| (endpoint, status))),
-            Err(error) => failures.push(error.clone().context(endpoint)),
-        }
-        members.push(SurveyedMember {
+        failures.extend(
+            report
+                .as_ref()
+                .err()
+                .map(|error| error.clone().context(endpoint)),
+        );
+        evidence.members.push(SurveyedMember {
             endpoint: endpoint.to_string(),
             report: report.map_err(|error| error.reason),
         });
     }
+    let all = client_args
+        .endpoints
+        .iter()
+        .zip(statuses)
+        .zip(&evidence.members);
+    let mut responding: Vec<_> = all
+        .filter(|(_, member)| member.report.is_ok())
+        .filter_map(|((endpoint, status), _)| Some((endpoint.clone(), status.ok()?)))
+        .collect();
     // The registry of a member that is cut off is stale.
     responding.sort_by_key(|(_, status)| status.leader.is_none());
-    let Some((endpoint, _)) = responding.first() else {
+    let Some(cluster_id) = responding
+        .first()
+        .map(|(_, status)| status.cluster_id.clone())
+    else {
         return Err(client.add_endpoints_advice(survey_error(&failures)));
     };
-    let registry = fetch_registry(client, endpoint, topic).await;
-    let (topics, mut nsqds) = registry.map_err(|error| survey_error(&[error.context(endpoint)]))?;
-    let mut skipped_checks = Vec::new();
-    let hidden = fetch_hidden(client, endpoint, topic).await;
-    let hidden = hidden.unwrap_or_else(|error| {
-        skipped_checks.push(format!(
-            "{endpoint}: cannot check for hidden nsqds: {error}"
-        ));
-        BTreeMap::new()
-    });
-    let pinned = match client.pins_of(endpoint).await {
-        Ok(PinnedNames { pinned }) => pinned,
-        Err(error) => {
-            skipped_checks.push(format!("{endpoint}: cannot check declared names: {error}"));
-            Vec::new()
-        }
-    };
-    for (endpoint, member) in responding {
-        if let Err(reason) = record_connections(client, endpoint, &member.name, &mut nsqds).await {
-            skipped_checks.push(format!(
-                "{endpoint}: cannot check the connections of nsqds: {reason}"
-            ));
+    responding.retain(|(_, status)| status.cluster_id == cluster_id);
+    Ok(responding)
+}
+
+/// Lists the nsqds that any member knows, including the hidden ones. Both lists have the same order.
+async fn list_nsqds(
+    client: &ClusterClient,
+    responding: &[(Address, ClusterStatus)],
+    evidence: &mut Evidence,
+) -> (Vec<RegisteredNsqd>, Vec<SurveyedNsqd>) {
+    let mut nsqds = BTreeMap::new();
+    for (position, (endpoint, member)) in responding.iter().enumerate() {
+        let listed = match client.all_nsqds_of(endpoint).await {
+            Ok(listed) => listed.nsqds,
+            Err(error) => {
+                evidence.skipped_checks.push(SkippedCheck {
+                    about: endpoint.to_string(),
+                    subject: "its nsqds",
+                    reason: error.reason,
+                });
+                continue;
+            }
+        };
+        // A member that is cut off can still list an nsqd that the others have seen stop.
+        let is_current = position == 0 || member.leader.is_some();
+        for entry in listed
+            .iter()
+            .filter(|entry| is_current || !entry.connections.is_empty())
+        {
+            let (_, nsqd) = nsqds.entry(entry.producer.address()).or_insert_with(|| {
+                let producer = entry.producer.clone();
+                (
+                    entry.clone(),
+                    SurveyedNsqd {
+                        producer,
+                        ..SurveyedNsqd::default()
+                    },
+                )
+            });
+            record_connections(nsqd, &member.name, entry);
         }
     }
-    Ok(Evidence {
-        members,
-        topic: topic.map(String::from),
-        topics,
-        nsqds,
-        hidden,
-        pinned,
-        skipped_checks,
-    })
+    nsqds.into_values().unzip()
+}
+
+/// Records where an nsqd is connected. Each member knows only its own connections.
+fn record_connections(nsqd: &mut SurveyedNsqd, member: &str, listed: &RegisteredNsqd) {
+    nsqd.members.extend(listed.members.iter().cloned());
+    // Without a quorum, the registry does not have new connections.
+    nsqd.members
+        .extend(listed.connections.first().map(|_| member.to_string()));
+    let mut origins = listed.connections.iter().flat_map(|origin| origin.parse());
+    if origins.any(|origin: SocketAddr| !is_loopback(origin.ip())) {
+        nsqd.remote_members.insert(member.into());
+    }
+    match &listed.connections[..] {
+        [entry] => nsqd
+            .origins
+            .extend(entry.rsplit_once(':').map(|(host, _)| host.into())),
+        // With their ports: nsqds behind one NAT come from the same host.
+        all => nsqd.origins.extend(all.iter().cloned()),
+    }
 }
 
 /// A survey that failed counts as unreachable, unless a member has responded and refused the token.
@@ -131,6 +239,7 @@ async fn fetch_member_report(
             .iter()
             .map(|problem| view.correct(problem))
             .collect(),
+        has_quorum: health.quorum,
         warnings: health.warnings,
         notices: health.notices,
         http_address,
@@ -189,103 +298,4 @@ impl From<String> for ChannelsError {
     fn from(reason: String) -> Self {
         ChannelsError::Unreachable(reason)
     }
-}
-
-/// Returns all topics, and the listed nsqds: those of one topic, or all.
-async fn fetch_registry(
-    client: &ClusterClient,
-    endpoint: &Address,
-    topic: Option<&str>,
-) -> Result<(Vec<String>, Vec<SurveyedNsqd>), CliError> {
-    let topics = client.topics_of(endpoint).await?;
-    let nodes = client.nodes_of(endpoint).await?;
-    let of_topic =
-        |node: &ListedNsqd| topic.is_none_or(|topic| node.topics.iter().any(|name| name == topic));
-    let nsqds = nodes
-        .producers
-        .into_iter()
-        .filter(of_topic)
-        .map(|node| SurveyedNsqd {
-            tcp_port: port_or_zero(node.producer.tcp_port),
-            host: node.producer.broadcast_address.clone(),
-            producer: node.producer,
-            tombstones: node.topics.into_iter().zip(node.tombstones).collect(),
-            ..SurveyedNsqd::default()
-        });
-    Ok((topics.topics, nsqds.collect()))
-}
-
-/// Returns the nsqds that are hidden because their members are down, each with these members: those of one topic, or
-/// all.
-async fn fetch_hidden(
-    client: &ClusterClient,
-    endpoint: &Address,
-    topic: Option<&str>,
-) -> Result<BTreeMap<String, Vec<String>>, CliError> {
-    let all = client.all_nsqds_of(endpoint).await?;
-    let stranded = all.nsqds.into_iter().filter(is_stranded);
-    let mut hidden: BTreeMap<_, _> = stranded
-        .map(|nsqd| (nsqd.producer.address(), nsqd.absent_members))
-        .collect();
-    if let Some(topic) = topic.filter(|_| !hidden.is_empty()) {
-        // Only an explanation has the topics of hidden nsqds.
-        let producers = match client.explanation_of(endpoint, topic).await {
-            Ok(explained) => explained.producers,
-            Err(error) if error.kind == FailureKind::NotFound => Vec::new(),
-            Err(error) => return Err(error),
-        };
-        let of_topic: BTreeSet<String> = producers
-            .iter()
-            .map(|nsqd| join_host_port(&nsqd.broadcast_address, nsqd.tcp_port))
-            .collect();
-        hidden.retain(|address, _| of_topic.contains(address));
-    }
-    Ok(hidden)
-}
-
-fn producer_key(producer: &Producer) -> (String, u16) {
-    let port = port_or_zero(producer.tcp_port);
-    (producer.broadcast_address.clone(), port)
-}
-
-/// An nsqd can announce any number. Nothing listens on port 0.
-fn port_or_zero(announced: i64) -> u16 {
-    announced.try_into().unwrap_or_default()
-}
-
-/// Records where the nsqds are connected. Each member knows only its own connections, and members of version 0.1.0 do
-/// not list them.
-async fn record_connections(
-    client: &ClusterClient,
-    endpoint: &Address,
-    member: &str,
-    nsqds: &mut [SurveyedNsqd],
-) -> Result<(), CliError> {
-    let listed = client.listed_nsqds_of(endpoint).await?;
-    let mut listed: BTreeMap<_, _> = listed
-        .nsqds
-        .into_iter()
-        .map(|entry| (producer_key(&entry.producer), entry))
-        .collect();
-    for nsqd in nsqds {
-        let Some(listed) = listed.remove(&(nsqd.host.clone(), nsqd.tcp_port)) else {
-            continue;
-        };
-        let members = nsqd.members.get_or_insert_default();
-        members.extend(listed.members);
-        // Without a quorum, the registry does not have new connections.
-        members.extend(listed.connections.first().map(|_| member.to_string()));
-        let mut origins = listed.connections.iter().flat_map(|origin| origin.parse());
-        if origins.any(|origin: SocketAddr| !is_loopback(origin.ip())) {
-            nsqd.remote_members.insert(member.into());
-        }
-        match &listed.connections[..] {
-            [entry] => nsqd
-                .origins
-                .extend(entry.rsplit_once(':').map(|(host, _)| host.into())),
-            // With their ports: nsqds behind one NAT come from the same host.
-            _ => nsqd.origins.extend(listed.connections),
-        }
-    }
-    Ok(())
 }

@@ -5,8 +5,8 @@
 
 use std::cmp::Reverse;
 
-use super::HELP;
 use super::findings::Finding;
+use super::kind::Kind;
 use crate::text::escape::escape;
 
 const MAX_EXAMPLES: usize = 3;
@@ -58,19 +58,16 @@ impl Group {
     }
 }
 
-/// Groups findings by their kind, in the order of the command's help, which lists the worst kinds first.
+/// Groups findings by their kind, the worst first.
 pub(super) fn group_by_kind(severity: &'static str, findings: &[Finding]) -> Vec<Group> {
     let mut findings = Vec::from_iter(findings);
-    findings.sort_by_cached_key(|finding| {
-        let rank = HELP.find(&format!("\n  {} ", finding.kind));
-        (rank.unwrap_or(usize::MAX), Reverse(finding.weight))
-    });
+    findings.sort_by_key(|finding| (finding.kind, Reverse(finding.weight)));
     let to_group = |findings: &[&Finding]| Group {
         severity,
         examples: findings.iter().map(|finding| finding.describe()).collect(),
         advice: findings.first().map(|finding| finding.advise()),
         // A dead member must not hide the full disk of another. The number of members bounds these findings.
-        shows_all: findings.iter().all(|finding| finding.kind == "cluster"),
+        shows_all: findings.iter().all(|finding| finding.kind == Kind::Cluster),
     };
     let kinds = findings.chunk_by(|one, next| one.kind == next.kind);
     kinds.map(to_group).collect()
@@ -105,18 +102,18 @@ pub(super) fn summarize(groups: &[Group], max_lines: usize) -> Summary {
 mod tests {
     use super::*;
 
-    fn finding(kind: &'static str, about: &str) -> Finding {
+    fn finding(kind: Kind, about: &str) -> Finding {
         Finding::new(kind, about, "is ill".into(), &format!("Cure {about}."))
     }
 
     #[test]
     fn each_kind_appears_once_and_the_worst_comes_first() {
         let findings = [
-            finding("one-member", "a"),
-            finding("one-member", "b"),
-            finding("member-silent", "m"),
-            finding("one-member", "c"),
-            finding("one-member", "d").with_weight(7),
+            finding(Kind::OneMember, "a"),
+            finding(Kind::OneMember, "b"),
+            finding(Kind::MemberSilent, "m"),
+            finding(Kind::OneMember, "c"),
+            finding(Kind::OneMember, "d").with_weight(7),
         ];
         let summary = summarize(&group_by_kind("error", &findings), 6);
         assert_eq!(
@@ -135,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_lack_of_room_costs_examples_but_no_kind() {
-        let findings = ["hidden", "unreachable"].repeat(3).into_iter();
+        let findings = [Kind::Hidden, Kind::Unreachable].repeat(3).into_iter();
         let findings = Vec::from_iter(findings.map(|kind| finding(kind, "a")));
         let groups = group_by_kind("error", &findings);
         for (max_lines, expected) in [(8, (8, true)), (7, (6, false)), (1, (4, false))] {
@@ -146,14 +143,17 @@ mod tests {
 
     #[test]
     fn no_problem_of_the_cluster_is_left_out() {
-        let findings = ["a", "b", "c", "d", "e"].map(|about| finding("cluster", about));
+        let findings = ["a", "b", "c", "d", "e"].map(|about| finding(Kind::Cluster, about));
         let summary = summarize(&group_by_kind("error", &findings), 1);
         assert_eq!((summary.lines.len(), summary.is_complete), (6, true));
     }
 
     #[test]
     fn untrusted_text_is_escaped() {
-        let findings = [finding("cluster", "a\x1b"), finding("cluster", "b\n")];
+        let findings = [
+            finding(Kind::Cluster, "a\x1b"),
+            finding(Kind::Cluster, "b\n"),
+        ];
         assert_eq!(
             summarize(&group_by_kind("error", &findings), 3).lines,
             [

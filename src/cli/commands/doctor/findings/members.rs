@@ -7,6 +7,7 @@ use crate::cli::client::MIXED_CLUSTERS_ADVICE;
 use crate::cli::commands::doctor::evidence::{
     ChannelsError, Evidence, MemberReport, SurveyedMember,
 };
+use crate::cli::commands::doctor::kind::Kind;
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     for member in &evidence.members {
@@ -29,7 +30,7 @@ fn check_member(member: &SurveyedMember, evidence: &Evidence, findings: &mut Vec
                 "does not respond{}: {reason}",
                 guess_silent_member(evidence)
             );
-            return add("member-silent", problem, advice);
+            return add(Kind::MemberSilent, problem, advice);
         }
     };
     if let Some(spare) = evidence.spare_address(report) {
@@ -37,7 +38,7 @@ fn check_member(member: &SurveyedMember, evidence: &Evidence, findings: &mut Vec
             format!("listens only on {spare}, where nsqds on other machines cannot connect");
         let advice = "During a swap in place, this is expected until you swap this machine. Otherwise, let the \
                       member listen at the address that it announces, with --tcp-address and --http-address.";
-        return add("member-address", problem, advice);
+        return add(Kind::MemberAddress, problem, advice);
     }
     let address = &report.http_address;
     let broadcast_advice = "Start this member with a --broadcast-address at which nsqds reach its plain HTTP port, or \
@@ -48,7 +49,7 @@ fn check_member(member: &SurveyedMember, evidence: &Evidence, findings: &mut Vec
         .any(|nsqd| nsqd.remote_members.contains(&report.name));
     match &report.channels_error {
         Some(ChannelsError::Denied) => add(
-            "channels-refused",
+            Kind::ChannelsRefused,
             "a new nsqd does not get the channels of its topics, because that requires a token"
                 .into(),
             "nsqds send no token: add the scope nsqd to anonymous in the auth file, or channels can miss a \
@@ -58,11 +59,11 @@ fn check_member(member: &SurveyedMember, evidence: &Evidence, findings: &mut Vec
             let problem = format!(
                 "tells nsqds to request channels at {address}, which fails from this machine: {reason}"
             );
-            add("member-address", problem, broadcast_advice);
+            add(Kind::MemberAddress, problem, broadcast_advice);
         }
         None if report.announces_loopback() && has_remote_nsqds => {
             let problem = format!("tells nsqds on other machines to request channels at {address}");
-            add("member-address", problem, broadcast_advice);
+            add(Kind::MemberAddress, problem, broadcast_advice);
         }
         None => {}
     }
@@ -87,11 +88,11 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
     if clusters.len() > 1 {
         let clusters = clusters.join("; ");
         let problem = format!("the endpoints belong to different clusters: {clusters}");
-        add("members-differ", problem, MIXED_CLUSTERS_ADVICE);
+        add(Kind::MembersDiffer, problem, MIXED_CLUSTERS_ADVICE);
     } else if lists.len() > 1 {
         let problem = format!("--initial-cluster differs: {}", lists.join("; "));
         let advice = "List the current members in the configuration of each member, and restart the members one by one.";
-        add("lists-differ", problem, advice);
+        add(Kind::ListsDiffer, problem, advice);
     }
     let mut first_at_index: BTreeMap<_, &MemberReport> = BTreeMap::new();
     for report in reports() {
@@ -102,11 +103,15 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
             let advice = "Compare state_hash in /cluster/status of all members, at the same applied_index. If a \
                  majority agrees, stop each other member, run raftlookupd recover --set-aside there, and start it again. \
                  Otherwise, choose the member with the best data, and see raftlookupd recover --help.";
-            add("members-differ", problem, advice);
+            add(Kind::MembersDiffer, problem, advice);
         }
     }
     for problem in reported_problems(evidence) {
-        add("cluster", problem, "Run raftlookupd status for details.");
+        add(
+            Kind::Cluster,
+            problem,
+            "Run raftlookupd status for details.",
+        );
     }
     let member_count = evidence.member_count();
     let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
@@ -116,53 +121,55 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
             join_truncated(queried)
         );
         let advice = "List the HTTP addresses of all members with --endpoints.";
-        add("members-unasked", problem, advice);
+        add(Kind::MembersUnasked, problem, advice);
+    } else if reports().count() == evidence.members.len()
+        && !evidence.unreached_members().is_empty()
+    {
+        let problem = format!(
+            "no endpoint leads to {}",
+            join_truncated(evidence.unreached_members())
+        );
+        add(
+            Kind::Unchecked,
+            problem,
+            "List each member's own HTTP address in --endpoints.",
+        );
     }
 }
 
-/// Lists each problem that members report once, with the names of these members unless all agree.
-/// Members report a lost quorum and silent members first, and so does the list.
+/// Lists the problems of each view of the cluster, with the names of its members unless there is only one view. The
+/// members with a quorum share their leader's view, and every other member has its own.
 pub(super) fn reported_problems(evidence: &Evidence) -> Vec<String> {
-    let mut problems = BTreeMap::new();
+    let mut views = BTreeMap::<_, Vec<&MemberReport>>::new();
     for report in evidence.reports() {
-        for (position, problem) in report.problems.iter().enumerate() {
-            let entry = problems.entry(words_without_quantities(problem));
-            let (_, _, sources) = entry.or_insert((position, problem, BTreeSet::new()));
-            sources.insert(&report.name);
-        }
+        let view = (
+            &report.cluster_id,
+            (!report.has_quorum).then_some(&report.name),
+        );
+        views.entry(view).or_default().push(report);
     }
-    let mut problems = Vec::from_iter(problems.into_values());
-    problems.sort();
+    let mut problems = Vec::new();
+    for reports in views.values() {
+        let source = match views.len() {
+            1 => String::new(),
+            _ => format!(
+                "according to {}: ",
+                join_truncated(reports.iter().map(|report| &report.name))
+            ),
+        };
+        // A new problem may not have reached all of them yet.
+        let fullest = reports
+            .iter()
+            .map(|report| &report.problems)
+            .max_by_key(|problems| problems.len());
+        problems.extend(
+            fullest
+                .into_iter()
+                .flatten()
+                .map(|problem| format!("{source}{problem}")),
+        );
+    }
     problems
-        .into_iter()
-        .map(|(_, problem, sources)| {
-            if evidence
-                .reports()
-                .all(|report| sources.contains(&report.name))
-            {
-                problem.clone()
-            } else {
-                format!("according to {}: {problem}", join_truncated(sources))
-            }
-        })
-        .collect()
-}
-
-/// Identifies a problem. The members are asked one after another, so they report the same problem with different
-/// durations and sizes.
-fn words_without_quantities(problem: &str) -> Vec<&str> {
-    const UNITS: [&str; 9] = [
-        "ms", "s", "minutes", "hours", "days", "bytes", "KiB", "MiB", "GiB",
-    ];
-    let mut words: Vec<&str> = Vec::new();
-    for word in problem.split([' ', ':', ',']) {
-        let is_unit = UNITS.contains(&word.trim_end_matches('.'));
-        let quantity = words.pop_if(|last| is_unit && last.parse::<f64>().is_ok());
-        if quantity.is_none() {
-            words.push(word);
-        }
-    }
-    words
 }
 
 fn check_security(evidence: &Evidence, findings: &mut Vec<Finding>) {
@@ -174,7 +181,7 @@ fn check_security(evidence: &Evidence, findings: &mut Vec<Finding>) {
                   file.";
     for warning in warnings {
         findings.push(Finding::new(
-            "security-differs",
+            Kind::SecurityDiffers,
             "cluster",
             warning.clone(),
             advice,

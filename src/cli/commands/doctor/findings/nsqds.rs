@@ -1,10 +1,12 @@
 //! Finds the problems of the addresses and connections of nsqds. PURE.
 
-use std::collections::BTreeSet;
-
 use super::{Finding, join_truncated};
+use crate::api::{Producer, RegisteredNsqd};
 use crate::cli::commands::doctor::evidence::{Evidence, MemberReport, ProbeResult, SurveyedNsqd};
-use crate::net::address::is_loopback_host;
+use crate::cli::commands::doctor::kind::Kind;
+use crate::cli::fleet::selection::is_stranded;
+use crate::net::address::{is_loopback_host, split_host_port};
+use crate::nsqd::client::shorten;
 
 /// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID_LEN: usize = 12;
@@ -16,68 +18,91 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     let is_single_machine = evidence.reports().all(MemberReport::announces_loopback)
         && evidence.nsqds.iter().all(is_local);
     for nsqd in &evidence.nsqds {
-        check_nsqd(nsqd, evidence, is_single_machine, findings);
+        check_address(nsqd, is_single_machine, findings);
+        check_connections(nsqd, evidence, findings);
     }
-    for (address, members) in &evidence.hidden {
-        // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
-        if evidence
+    findings.extend(
+        evidence
+            .hidden
+            .iter()
+            .filter_map(|nsqd| check_hidden(nsqd, evidence)),
+    );
+}
+
+fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
+    let (address, members) = (nsqd.producer.address(), &nsqd.absent_members);
+    // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
+    if is_stranded(nsqd)
+        && evidence
             .reports()
             .any(|report| members.contains(&report.name))
-        {
-            continue;
-        }
-        let problem = format!(
-            "is hidden from consumers, because it was connected only to {}",
-            members.join(" and ")
-        );
-        let advice = if evidence.is_swapping() {
-            "If the nsqd is still running, start that member, or swap its machine back."
-        } else {
-            "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members."
-        };
-        findings.push(Finding::new("hidden", address, problem, advice));
+    {
+        return None;
+    }
+    if !is_stranded(nsqd) {
+        let machine = describe_machine(&nsqd.producer);
+        let problem = format!("is hidden from consumers, because it sends no PINGs ({machine})");
+        let advice =
+            "Check whether the nsqd or its machine hangs. It is listed again with its next PING.";
+        return Some(Finding::new(Kind::NoPings, &address, problem, advice));
+    }
+    let problem = format!(
+        "is hidden from consumers, because it was connected only to {}",
+        members.join(" and ")
+    );
+    let advice = if evidence.is_swapping() {
+        "If the nsqd is still running, start that member, or swap its machine back."
+    } else {
+        "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members."
+    };
+    Some(Finding::new(Kind::Hidden, &address, problem, advice))
+}
+
+/// A wrong address does not say which machine has announced it.
+fn describe_machine(nsqd: &Producer) -> String {
+    let source =
+        split_host_port(&nsqd.remote_address).map_or(&*nsqd.remote_address, |(host, _)| host);
+    match &*nsqd.hostname {
+        "" => format!("registered from {source}"),
+        name => format!("host {}, registered from {source}", shorten(name)),
     }
 }
 
-fn check_nsqd(
-    nsqd: &SurveyedNsqd,
-    evidence: &Evidence,
-    is_single_machine: bool,
-    findings: &mut Vec<Finding>,
-) {
-    let address = nsqd.address();
+fn check_address(nsqd: &SurveyedNsqd, is_single_machine: bool, findings: &mut Vec<Finding>) {
+    let host = &nsqd.producer.broadcast_address;
     let mut add = |kind, problem: String, advice: &str| {
-        findings.push(Finding::new(kind, &address, problem, advice));
+        let problem = format!("{problem} ({})", describe_machine(&nsqd.producer));
+        findings.push(Finding::new(kind, &nsqd.address(), problem, advice));
     };
     let broadcast_advice = "Start that nsqd with a --broadcast-address that consumers can reach.";
     match &nsqd.probe {
         // Whatever responds at such an address here, or does not, says nothing about the nsqd.
-        _ if is_loopback_host(&nsqd.host) && !is_single_machine => {
+        _ if is_loopback_host(host) && !is_single_machine => {
             let problem = "announces an address that only its own machine can use".into();
-            add("address-unusable", problem, broadcast_advice);
+            add(Kind::AddressUnusable, problem, broadcast_advice);
         }
         Some(ProbeResult::Unresolved(reason)) => {
-            let is_id = nsqd.host.len() == CONTAINER_ID_LEN
-                && nsqd.host.chars().all(|c| c.is_ascii_hexdigit());
+            let is_id =
+                host.len() == CONTAINER_ID_LEN && host.chars().all(|c| c.is_ascii_hexdigit());
             let hint = if is_id {
                 ", and looks like the id of a container"
             } else {
                 ""
             };
             let problem = format!("its name does not resolve on this machine{hint}: {reason}");
-            add("address-unknown", problem, broadcast_advice);
+            add(Kind::AddressUnknown, problem, broadcast_advice);
         }
         Some(ProbeResult::Unusable(ip)) => {
             let problem = format!(
                 "announces {ip}, which other machines cannot use; no connection was attempted"
             );
-            add("address-unusable", problem, broadcast_advice);
+            add(Kind::AddressUnusable, problem, broadcast_advice);
         }
         Some(ProbeResult::Unreachable(reason)) => {
             let problem = format!("cannot be reached from here: {reason}");
             let advice = "Check that the nsqd is running, that no firewall blocks it, and that its \
                           --broadcast-address is correct for clients on this machine.";
-            add("unreachable", problem, advice);
+            add(Kind::Unreachable, problem, advice);
         }
         Some(ProbeResult::HttpUnreachable(reason)) => {
             let problem = format!(
@@ -86,7 +111,7 @@ fn check_nsqd(
             );
             let advice =
                 "nsqadmin and HTTP producers need that port; see --broadcast-http-port of nsqd.";
-            add("http-unreachable", problem, advice);
+            add(Kind::HttpUnreachable, problem, advice);
         }
         Some(ProbeResult::OtherNsqd(what)) => {
             let problem = format!("this address belongs to {what}");
@@ -94,10 +119,16 @@ fn check_nsqd(
                 "Check the --broadcast-address of the registered nsqd, and its --broadcast-http-port, which is {}.",
                 nsqd.producer.http_port
             );
-            add("another-nsqd", problem, &advice);
+            add(Kind::AnotherNsqd, problem, &advice);
         }
         Some(ProbeResult::Identified) | None => {}
     }
+}
+
+fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Vec<Finding>) {
+    let mut add = |kind, problem: String, advice: &str| {
+        findings.push(Finding::new(kind, &nsqd.address(), problem, advice));
+    };
     // One nsqd has an origin of each family if it reaches some members over IPv4, and others over IPv6.
     let ipv6_count = nsqd
         .origins
@@ -107,22 +138,22 @@ fn check_nsqd(
     if ipv6_count > 1 || nsqd.origins.len() - ipv6_count > 1 {
         let problem = format!("is announced from {}", join_truncated(&nsqd.origins));
         let advice = "If these are different nsqds, give each its own --broadcast-address.";
-        add("one-address", problem, advice);
+        add(Kind::OneAddress, problem, advice);
     }
-    if nsqd.members.as_ref().is_some_and(BTreeSet::is_empty) {
+    if nsqd.members.is_empty() {
         let problem = "is still listed, but connected to no member".into();
         let advice = "New topics of this nsqd are not listed. Start any member that is down, and wait half a minute \
                       after a member's restart. Otherwise, check that the nsqd is running and that its \
                       --lookupd-tcp-address is correct.";
-        add("no-member", problem, advice);
+        add(Kind::NoMember, problem, advice);
     }
-    if let [member] = nsqd.members.iter().flatten().collect::<Vec<_>>()[..]
+    if let [member] = nsqd.members.iter().collect::<Vec<_>>()[..]
         && evidence.needs_second_member(nsqd)
     {
         let problem = format!("is registered only at {member}");
         let advice = "If this member fails, the nsqd cannot register new topics. Start any member that is down. \
                       Otherwise, give the nsqd a second --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
                       its name the --broadcast-address of every member.";
-        add("one-member", problem, advice);
+        add(Kind::OneMember, problem, advice);
     }
 }

@@ -1,15 +1,17 @@
 //! Evaluates what only the nsqds know: their queues, and their lists of lookupds. PURE.
 //!
-//! A problem is a finding if messages miss a declared channel, or no consumer can find them. The others are warnings.
+//! A problem is an error if messages miss a declared channel, or no consumer can find them. The others are warnings.
 
 use std::collections::BTreeMap;
 
 use super::Finding;
-use crate::cli::commands::doctor::evidence::SurveyedNsqd;
+use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd};
+use crate::cli::commands::doctor::kind::Kind;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;
-use crate::cli::output::{join_some, shell_quote};
+use crate::cli::fleet::survey::FleetSurvey;
+use crate::cli::output::{join_some, pluralize, shell_quote};
 use crate::nsqd::client::shorten;
 use crate::nsqd::client::stats::NsqdStats;
 
@@ -17,87 +19,101 @@ use crate::nsqd::client::stats::NsqdStats;
 const PAUSED_TOPIC_ADVICE: &str = "If that is not intended, first create any channels that the topic lacks there, or they miss its waiting \
     messages. Then unpause it in nsqadmin.";
 
-/// Adds a finding or a warning for each problem of a queue. `has_repairs` says whether members repair channels.
-pub(crate) fn check_queue(
-    queue: &Queue<'_>,
-    has_repairs: bool,
-    findings: &mut Vec<Finding>,
-    warnings: &mut Vec<Finding>,
-) {
-    let name = format_name(queue.topic, queue.channel);
+pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    // The address of a machine that is being swapped is dead only for a moment.
+    if !evidence.is_swapping() {
+        findings.extend(check_lookupds(&evidence.nsqds));
+    }
+    let survey = &evidence.survey;
+    for (nsqd, stats) in &survey.reports {
+        findings.extend(check_health(nsqd, stats));
+    }
+    for queue in survey.queues() {
+        findings.extend(check_leftover_channel(&queue));
+        findings.extend(check_incomplete_channel(&queue, survey));
+        check_queue(&queue, evidence.has_repairs(), findings);
+    }
+    for (nsqd, gaps) in survey.unconfirmed_gaps() {
+        findings.extend(check_unconfirmed_gaps(nsqd, gaps));
+    }
+}
+
+/// The command that creates or deletes a queue on all nsqds.
+fn command(verb: &str, queue: &Queue<'_>) -> String {
     let topic = shell_quote(queue.topic);
-    let command = |verb| match queue.channel {
-        Some(channel) => format!(
-            "raftlookupd channel {verb} {topic} {} --on-nsqds",
-            shell_quote(channel)
-        ),
+    match queue.channel.map(shell_quote) {
+        Some(channel) => format!("raftlookupd channel {verb} {topic} {channel} --on-nsqds"),
         None => format!("raftlookupd topic {verb} {topic} --on-nsqds"),
-    };
+    }
+}
+
+/// Adds the other remedy to some advice, unless an nsqd that was not seen may have messages or consumers for the queue.
+fn or_retire(advice: &str, queue: &Queue<'_>) -> String {
+    if !queue.is_topic_fully_seen {
+        return advice.into();
+    }
     let withdraw = if queue.declared {
         "withdraw it with apply --prune, and "
     } else {
         ""
     };
-    let retire = format!(
-        "If it is no longer needed, {withdraw}run {}.",
-        command("delete")
-    );
+    format!(
+        "{advice} If it is no longer needed, {withdraw}run {}.",
+        command("delete", queue)
+    )
+}
+
+/// Adds a finding for each problem of a queue. `has_repairs` says whether members repair channels.
+fn check_queue(queue: &Queue<'_>, has_repairs: bool, findings: &mut Vec<Finding>) {
     for (problem, nsqds) in &queue.problems {
         let nsqds = join_some(nsqds, nsqds.len());
         let weight = weigh(queue, *problem);
-        let (list, kind, problem, advice) = match (problem, queue.channel) {
+        let (kind, problem, advice) = match (problem, queue.channel) {
             (QueueProblem::Missing, _) => (
-                &mut *findings,
-                "channel-gap",
+                Kind::ChannelGap,
                 describe_gap(queue, &nsqds),
-                gap_advice(&command("create"), has_repairs),
+                gap_advice(&command("create", queue), has_repairs),
             ),
             (QueueProblem::Unlisted, None) => (
-                &mut *findings,
-                "topic-unlisted",
+                Kind::TopicUnlisted,
                 format!(
                     "exists on {nsqds}, but is not registered, so new consumers do not find it there"
                 ),
-                format!("{RECONNECT_ADVICE} {retire}"),
+                or_retire(RECONNECT_ADVICE, queue),
             ),
             (QueueProblem::Unlisted, Some(_)) => (
-                &mut *warnings,
-                "channel-unlisted",
+                Kind::ChannelUnlisted,
                 format!("collects messages on {nsqds}, but is not registered"),
-                format!("{RECONNECT_ADVICE} {retire}"),
+                or_retire(RECONNECT_ADVICE, queue),
             ),
             (QueueProblem::NoConsumer, _) => (
-                &mut *warnings,
-                "no-consumer",
+                Kind::NoConsumer,
                 format!("has messages, but no consumer on {nsqds}"),
-                format!("Start its consumer, or wait until a running one polls and finds a new nsqd. {retire}"),
+                or_retire("Start its consumer, or wait until a running one polls and finds a new nsqd.", queue),
             ),
             (QueueProblem::NoChannel, _) => (
-                &mut *warnings,
-                "no-channel",
+                Kind::NoChannel,
                 format!("has messages, but no channel on {nsqds}"),
-                format!("Create its channels with raftlookupd apply FILE --on-nsqds. {retire}"),
+                or_retire("Create its channels with raftlookupd apply FILE --on-nsqds.", queue),
             ),
             (QueueProblem::NegativeDepth, _) => (
-                &mut *warnings,
-                "negative-depth",
+                Kind::NegativeDepth,
                 format!("has a negative depth on {nsqds}, so nobody knows how many messages it has"),
                 "An nsqd miscounts after a crash. It corrects the depth once the consumers have read all messages.".into(),
             ),
             (QueueProblem::Paused, None) => (
-                &mut *warnings,
-                "paused",
+                Kind::Paused,
                 format!("is paused on {nsqds}, so consumers get no new messages there"),
                 PAUSED_TOPIC_ADVICE.into(),
             ),
             (QueueProblem::Paused, Some(_)) => (
-                &mut *warnings,
-                "paused",
+                Kind::Paused,
                 format!("is paused on {nsqds}, so consumers get no new messages there"),
                 "If that is not intended, unpause it in nsqadmin.".into(),
             ),
         };
-        list.push(Finding::new(kind, &name, problem, &advice).with_weight(weight));
+        let name = format_name(queue.topic, queue.channel);
+        findings.push(Finding::new(kind, &name, problem, &advice).with_weight(weight));
     }
 }
 
@@ -105,7 +121,7 @@ pub(crate) fn check_queue(
 fn weigh(queue: &Queue<'_>, problem: QueueProblem) -> u64 {
     // The text has the advice for only one pause, and ending that of a topic takes more care.
     let is_paused_topic = problem == QueueProblem::Paused && queue.channel.is_none();
-    if queue.gets_no_messages || is_paused_topic {
+    if queue.gets_no_messages() || is_paused_topic {
         u64::MAX
     } else {
         queue.messages
@@ -113,10 +129,10 @@ fn weigh(queue: &Queue<'_>, problem: QueueProblem) -> u64 {
 }
 
 /// Returns a warning for an undeclared channel that only the registry has. A declared one is a gap.
-pub(crate) fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
+fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
     let channel = queue
         .channel
-        .filter(|_| queue.gets_no_messages && !queue.declared)?;
+        .filter(|_| queue.gets_no_messages() && !queue.declared)?;
     let problem =
         "gets no messages, because it is in the registry, but on none of its topic's nsqds";
     // A channel that its consumers still wait for looks exactly like one that was retired.
@@ -128,25 +144,45 @@ pub(crate) fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
     );
     let name = format_name(queue.topic, Some(channel));
     Some(Finding::new(
-        "channel-leftover",
+        Kind::ChannelLeftover,
         &name,
         problem.into(),
         &advice,
     ))
 }
 
-/// Returns a warning for an nsqd that reports an error. It is no finding, because nsqd keeps an error that is long gone.
-pub(crate) fn check_health(nsqd: &str, stats: &NsqdStats) -> Option<Finding> {
+/// Returns a warning for an undeclared channel that some nsqds lack. That can be intended, so it is no error.
+fn check_incomplete_channel(queue: &Queue<'_>, survey: &FleetSurvey) -> Option<Finding> {
+    let channel = queue.channel.filter(|_| queue.is_merely_incomplete())?;
+    let absent = queue.topic_nsqds - queue.nsqds;
+    let problem = format!(
+        "is incomplete: it is on {} of {}{}, and misses the messages of {}",
+        queue.nsqds,
+        pluralize(queue.topic_nsqds, "nsqd"),
+        if queue.is_topic_fully_seen {
+            ""
+        } else {
+            " that could be checked"
+        },
+        join_some(survey.nsqds_without(queue.topic, channel), absent)
+    );
+    let advice = format!("Unless that is intended, run {}.", command("create", queue));
+    let name = format_name(queue.topic, queue.channel);
+    Some(Finding::new(Kind::ChannelIncomplete, &name, problem, &advice).with_weight(absent as u64))
+}
+
+/// Returns a warning for an nsqd that reports an error. It is only a warning, because nsqd keeps an error that is long gone.
+fn check_health(nsqd: &str, stats: &NsqdStats) -> Option<Finding> {
     let problem = format!(
         "reports that it is unhealthy: {}",
         shorten(stats.illness()?)
     );
     let advice = "Check the nsqd's disk, because it may refuse or lose messages. It reports this until its next successful write.";
-    Some(Finding::new("nsqd-unhealthy", nsqd, problem, advice))
+    Some(Finding::new(Kind::NsqdUnhealthy, nsqd, problem, advice))
 }
 
 fn describe_gap(queue: &Queue<'_>, nsqds: &str) -> String {
-    if queue.gets_no_messages {
+    if queue.gets_no_messages() {
         format!("gets no messages: it is declared, but does not exist on {nsqds}")
     } else {
         format!("is declared, but does not exist on {nsqds}, and misses the messages there")
@@ -163,7 +199,7 @@ fn gap_advice(create_command: &str, has_repairs: bool) -> String {
 }
 
 /// Returns a finding for an nsqd that could not be asked, if the registry shows gaps there.
-pub(crate) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
+fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
     let names: Vec<_> = gaps
         .iter()
         .flat_map(|(topic, channels)| {
@@ -177,11 +213,11 @@ pub(crate) fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding
         join_some(&names, names.len())
     );
     let advice = "Run raftlookupd apply FILE --on-nsqds, which says why it fails if it cannot reach the nsqd either.";
-    (!names.is_empty()).then(|| Finding::new("channel-gap", nsqd, problem, advice))
+    (!names.is_empty()).then(|| Finding::new(Kind::ChannelGap, nsqd, problem, advice))
 }
 
 /// Returns a warning for each address that nsqds still dial, although it is no member, and does not respond or resolve.
-pub(crate) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
+fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
     let mut dialling = BTreeMap::<_, Vec<String>>::new();
     for nsqd in nsqds {
         for entry in nsqd.lookupds.iter().filter(|entry| entry.member.is_none()) {
@@ -211,7 +247,7 @@ pub(crate) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
             "is no member and {state}, but is a lookupd of {nsqds}, which can delay new topics"
         );
         let advice = format!("{remedy}, and remove the address from the nsqds' configuration.");
-        Finding::new("dead-lookupd", address, problem, &advice)
+        Finding::new(Kind::DeadLookupd, address, problem, &advice)
     };
     dialling.into_iter().map(warning).collect()
 }
@@ -219,6 +255,7 @@ pub(crate) fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::fleet::delivery::Delivery;
     use crate::cli::fleet::lookupds::LookupdEntry;
 
     #[test]
@@ -237,7 +274,7 @@ mod tests {
                     ..LookupdEntry::default()
                 },
             ];
-            let members = Some(members.iter().map(|name| name.to_string()).collect());
+            let members = members.iter().map(|name| name.to_string()).collect();
             let warnings = check_lookupds(&[SurveyedNsqd {
                 members,
                 lookupds,
@@ -250,5 +287,28 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn a_channel_without_any_messages_and_a_paused_topic_outweigh_the_longest_queue() {
+        let weight = |problem, channel, delivery, messages| {
+            let problems = [(problem, vec!["h1"])].into();
+            let queue = Queue {
+                channel,
+                delivery,
+                messages,
+                problems,
+                ..Queue::default()
+            };
+            let mut findings = Vec::new();
+            check_queue(&queue, false, &mut findings);
+            findings[0].weight
+        };
+        let gap =
+            |delivery, messages| weight(QueueProblem::Missing, Some("c"), Some(delivery), messages);
+        assert!(gap(Delivery::NoMessages, 0) > gap(Delivery::Incomplete, 900));
+        assert!(gap(Delivery::Incomplete, 900) > gap(Delivery::Incomplete, 1));
+        let pause = |channel, messages| weight(QueueProblem::Paused, channel, None, messages);
+        assert!(pause(None, 0) > pause(Some("c"), 900));
     }
 }

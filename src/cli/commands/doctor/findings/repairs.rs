@@ -2,17 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftlookupd_raft::storage::registry::values::is_ephemeral;
-
 use super::Finding;
 use crate::cli::commands::doctor::evidence::Evidence;
-use crate::cli::fleet::comparison::{Queue, QueueProblem};
+use crate::cli::commands::doctor::kind::Kind;
+use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::output::{join_some, pluralize};
 
-const SETTING: &str = "--repair-channels=on";
+pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
+    findings.extend(check_unreachable(evidence));
+    findings.extend(check_settings(evidence));
+    findings.extend(check_other_lookupds(evidence));
+    findings.extend(check_waiting_topics(&evidence.survey));
+}
 
 /// Returns a finding for each nsqd that members cannot repair.
-pub(crate) fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
+fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
     let advice = "Let the members reach the nsqd's HTTP port. Behind a load balancer or proxy, they also need \
                   --repair-allow. Until then, the nsqd's new topics can miss messages.";
     let mut findings = Vec::new();
@@ -35,7 +39,12 @@ pub(crate) fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
                 "cannot repair the channels of {}",
                 pluralize(unnamed, "other nsqd")
             );
-            findings.push(Finding::new("repair-fails", &report.name, problem, advice));
+            findings.push(Finding::new(
+                Kind::RepairFails,
+                &report.name,
+                problem,
+                advice,
+            ));
         }
     }
     for (nsqd, (members, reason)) in by_nsqd {
@@ -43,19 +52,19 @@ pub(crate) fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
             "its channels cannot be repaired by {}: {reason}",
             join_some(&members, members.len())
         );
-        findings.push(Finding::new("repair-fails", nsqd, problem, advice));
+        findings.push(Finding::new(Kind::RepairFails, nsqd, problem, advice));
     }
     findings
 }
 
 /// Returns a warning for each member that lists nsqds without repairing them, if any member does repair them.
-pub(crate) fn check_settings(evidence: &Evidence) -> Vec<Finding> {
-    if !has_repairs(evidence) {
+fn check_settings(evidence: &Evidence) -> Vec<Finding> {
+    if !evidence.has_repairs() {
         return Vec::new();
     }
     let problem =
         "lists nsqds before their new topics have their channels, so messages can be missed";
-    let advice = format!("Restart this member with {SETTING}.");
+    let advice = "Restart this member with --repair-channels=on.";
     let members: BTreeSet<&String> = evidence
         .reports()
         .filter(|report| report.repairs.is_none())
@@ -63,18 +72,18 @@ pub(crate) fn check_settings(evidence: &Evidence) -> Vec<Finding> {
         .collect();
     members
         .into_iter()
-        .map(|name| Finding::new("repairs-off", name, problem.into(), &advice))
+        .map(|name| Finding::new(Kind::RepairsOff, name, problem.into(), advice))
         .collect()
 }
 
 /// Returns a warning for each lookupd of the nsqds that is no member. Its V1 port does not show which program it is.
-pub(crate) fn check_other_lookupds(evidence: &Evidence) -> Vec<Finding> {
+fn check_other_lookupds(evidence: &Evidence) -> Vec<Finding> {
     let clusters: BTreeSet<&String> = evidence
         .reports()
         .map(|report| &report.cluster_id)
         .collect();
     // Separate clusters among the endpoints are a finding. Beside a cluster without repairs, an nsqlookupd does no harm.
-    if clusters.len() > 1 || evidence.member_count() > 1 && !has_repairs(evidence) {
+    if clusters.len() > 1 || evidence.member_count() > 1 && !evidence.has_repairs() {
         return Vec::new();
     }
     let others: BTreeSet<&String> = evidence
@@ -90,84 +99,28 @@ pub(crate) fn check_other_lookupds(evidence: &Evidence) -> Vec<Finding> {
                   stop it, run raftlookupd nsqds check with its HTTP address and the members' as --endpoints.";
     others
         .into_iter()
-        .map(|address| Finding::new("other-lookupd", address, problem.into(), advice))
+        .map(|address| Finding::new(Kind::OtherLookupd, address, problem.into(), advice))
         .collect()
 }
 
-/// Removes the problems that a repair in progress explains, and returns one warning in their place.
-pub(crate) fn take_waiting_topics(
-    evidence: &Evidence,
-    queues: &mut [Queue<'_>],
-) -> Option<Finding> {
-    let mut repairs = evidence.reports().flat_map(|report| &report.repairs);
-    if repairs.all(|repairs| repairs.withheld_registrations == 0) {
-        return None;
+/// Returns one warning for all topics that wait for a repair.
+fn check_waiting_topics(survey: &FleetSurvey) -> Option<Finding> {
+    let (mut nsqds, mut topics) = (BTreeSet::new(), BTreeSet::new());
+    for (nsqd, stats) in &survey.reports {
+        for topic in survey.registry.withheld_topics(nsqd, stats) {
+            nsqds.insert(nsqd);
+            topics.insert(topic);
+        }
     }
-    // Members withhold only topics for which the registry has durable channels, and so no deleted topic.
-    let listed: BTreeSet<&str> = evidence.topics.iter().map(String::as_str).collect();
-    let repairable: BTreeSet<&str> = queues
-        .iter()
-        .filter(|queue| {
-            listed.contains(queue.topic) && queue.channel.is_some_and(|name| !is_ephemeral(name))
-        })
-        .map(|queue| queue.topic)
-        .collect();
-    let waiting: BTreeMap<&str, Vec<&str>> = queues
-        .iter()
-        .filter(|queue| queue.channel.is_none() && repairable.contains(queue.topic))
-        .filter_map(|queue| {
-            let nsqds = queue.problems.get(&QueueProblem::Unlisted)?;
-            Some((queue.topic, nsqds.clone()))
-        })
-        .collect();
-    let topics = waiting.len();
-    let nsqds: BTreeSet<&str> = waiting.values().flatten().copied().collect();
-    // The other topics of these nsqds may be paused right now, or so newly listed that they have no consumers.
-    for queue in queues
-        .iter_mut()
-        .filter(|queue| repairable.contains(queue.topic))
-    {
-        // The messages wait in the topic until the repair has created its channels.
-        queue.gets_no_messages &= !waiting.contains_key(queue.topic);
-        queue.problems.retain(|problem, affected| {
-            affected
-                .retain(|nsqd| *problem == QueueProblem::NegativeDepth || !nsqds.contains(nsqd));
-            !affected.is_empty()
-        });
-    }
+    let topics = topics.len();
     (topics > 0).then(|| {
         Finding::new(
-            "repair-waiting",
+            Kind::RepairWaiting,
             &join_some(&nsqds, nsqds.len()),
             format!("not listed yet for {}, whose channels wait for a repair", pluralize(topics, "topic")),
             "The messages are safe. Thousands of topics take minutes, so run raftlookupd doctor again later.",
         )
     })
-}
-
-/// Says what was not checked, or that repairs are off.
-pub(crate) fn note(evidence: &Evidence) -> Option<String> {
-    if !has_repairs(evidence) {
-        return Some(format!(
-            "without {SETTING} at the members, channels can miss the first messages of a starting nsqd"
-        ));
-    }
-    let unchecked = evidence
-        .reports()
-        .flat_map(|report| &report.repairs)
-        .map(|repairs| repairs.unchecked_nsqds)
-        .max()?;
-    (unchecked > 0).then(|| {
-        format!(
-            "members have not yet tried to reach {}; they do so 30 seconds after an nsqd connects",
-            pluralize(unchecked, "nsqd")
-        )
-    })
-}
-
-/// Whether any member repairs channels.
-pub(crate) fn has_repairs(evidence: &Evidence) -> bool {
-    evidence.reports().any(|report| report.repairs.is_some())
 }
 
 #[cfg(test)]
@@ -225,52 +178,16 @@ mod tests {
             matches!(&warnings[..], [b] if b.starts_with("b: ")),
             "{warnings:?}"
         );
-        assert_eq!(note(&mixed), None);
         let off = evidence([None, None, None]);
         assert_eq!(check_settings(&off), []);
-        assert!(note(&off).unwrap().contains(SETTING));
-    }
-
-    #[test]
-    fn only_a_repair_in_progress_explains_an_unlisted_topic_and_never_a_deleted_one() {
-        use QueueProblem::{Missing, Unlisted};
-        for (withheld_registrations, expected) in [(0, "h1 h1 h2 h1 h1"), (1, "h2 h1 h1")] {
-            let status = RepairStatus {
-                withheld_registrations,
-                ..RepairStatus::default()
-            };
-            let mut evidence = evidence([None, Some(status), None]);
-            evidence.topics = vec!["orders".into()];
-            let mut queues = [
-                ("orders", None, Unlisted, vec!["h1"]),
-                ("orders", Some("billing"), Missing, vec!["h1", "h2"]),
-                ("deleted", None, Unlisted, vec!["h1"]),
-                ("deleted", Some("billing"), Unlisted, vec!["h1"]),
-            ]
-            .map(|(topic, channel, problem, nsqds)| Queue {
-                topic,
-                channel,
-                gets_no_messages: problem == Missing,
-                problems: [(problem, nsqds)].into(),
-                ..Queue::default()
-            });
-            let warning = take_waiting_topics(&evidence, &mut queues);
-            assert_eq!(warning.is_some(), withheld_registrations > 0);
-            assert_eq!(queues[1].gets_no_messages, warning.is_none());
-            let left = queues
-                .iter()
-                .flat_map(|queue| queue.problems.values())
-                .flatten();
-            assert_eq!(Vec::from_iter(left.copied()).join(" "), expected);
-        }
     }
 
     #[test]
     fn an_address_that_may_lead_to_a_member_is_not_named() {
         let mut evidence = evidence([(); 3].map(|()| Some(RepairStatus::default())));
-        evidence.nsqds[0].members = Some(["a".into()].into());
+        evidence.nsqds[0].members = ["a".into()].into();
         assert_eq!(check_other_lookupds(&evidence).len(), 1);
-        evidence.nsqds[0].members = Some(["a".into(), "b".into()].into());
+        evidence.nsqds[0].members = ["a".into(), "b".into()].into();
         assert_eq!(check_other_lookupds(&evidence), []);
     }
 
@@ -307,6 +224,5 @@ mod tests {
                 "h1:4150: its channels cannot be repaired by a, c: refused"
             ]
         );
-        assert!(note(&evidence).unwrap().contains("2 nsqds"));
     }
 }
