@@ -6,6 +6,7 @@
 mod support;
 
 mod cli {
+    mod all_clear;
     mod apply;
     mod backup;
     mod check_config;

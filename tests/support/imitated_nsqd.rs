@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use raftlookupd_test_kit::nsqd::{Channel, Topic};
@@ -11,6 +12,9 @@ use serde_json::{Value, json};
 use super::member::Member;
 use super::mock_http;
 use super::nsqd::FakeNsqd;
+
+/// Longer than a command waits for an nsqd to identify itself.
+const HANG_TIME: Duration = Duration::from_millis(2_200);
 
 /// Sees the path of each request first, and may respond instead of the nsqd.
 type Interceptor = dyn FnMut(&str, &mut State) -> Option<(u16, String)> + Send;
@@ -107,6 +111,14 @@ impl ImitatedNsqd {
         interceptor: impl FnMut(&str, &mut State) -> Option<(u16, String)> + Send + 'static,
     ) {
         self.state().interceptor = Some(Box::new(interceptor));
+    }
+
+    /// Lets every request time out.
+    pub fn hang(&self) {
+        self.intercept(|_, _| {
+            std::thread::sleep(HANG_TIME);
+            Some((0, String::new()))
+        });
     }
 
     /// The queued messages, such as `orders=0 orders/billing=5`.

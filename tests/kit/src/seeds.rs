@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs};
 
 /// Runs the check of a fuzz target on each seed. Also writes the seeds if `FUZZ_CORPUS` names a directory.
@@ -24,4 +25,19 @@ pub fn from_environment(default_count: u64) -> Range<u64> {
     }
     let first = number("SIM_FIRST").unwrap_or(0);
     first..first + number("SIM_SEEDS").unwrap_or(default_count)
+}
+
+/// Runs a test for each seed, on several threads. That is for tests which mostly wait for real timeouts.
+pub fn run_in_parallel(seeds: Range<u64>, threads: usize, test: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(seeds.start);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+                claimed
+                    .take_while(|seed| seeds.contains(seed))
+                    .for_each(&test);
+            });
+        }
+    });
 }

@@ -7,9 +7,9 @@
 //! - A sum is never too high, and is exact if it is called complete.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::seeds;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::imitated_nsqd::ImitatedNsqd;
@@ -20,9 +20,6 @@ const SEEDS: u64 = 72;
 
 /// The seeds mostly wait for timeouts, and for 15 seconds if the quorum is lost.
 const THREADS: usize = 12;
-
-/// Longer than a command waits for an nsqd to identify itself.
-const HANG_TIME: Duration = Duration::from_millis(2_200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Command {
@@ -71,24 +68,7 @@ struct Scenario {
 
 #[test]
 fn commands_never_take_unknown_for_none() {
-    let number = |variable| {
-        std::env::var(variable)
-            .ok()
-            .map(|text| text.parse().unwrap())
-    };
-    let all_seeds = 0..number("SIM_SEEDS").unwrap_or(SEEDS);
-    let seeds = number("SIM_SEED").map_or(all_seeds, |seed| seed..seed + 1);
-    let next = AtomicU64::new(seeds.start);
-    std::thread::scope(|scope| {
-        for _ in 0..THREADS {
-            scope.spawn(|| {
-                let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                claimed
-                    .take_while(|seed| seeds.contains(seed))
-                    .for_each(run_seed);
-            });
-        }
-    });
+    seeds::run_in_parallel(seeds::from_environment(SEEDS), THREADS, run_seed);
 }
 
 fn run_seed(seed: u64) {
@@ -212,10 +192,7 @@ impl Scenario {
     fn inject(&mut self, nsqd: &ImitatedNsqd, fault: Fault) {
         self.faults.push(fault);
         match fault {
-            Fault::Hangs => nsqd.intercept(|_, _| {
-                std::thread::sleep(HANG_TIME);
-                Some((0, String::new()))
-            }),
+            Fault::Hangs => nsqd.hang(),
             Fault::FailsAfter(requests) => nsqd.intercept(move |_, state| {
                 (state.requests.len() > requests).then(|| (500, String::new()))
             }),

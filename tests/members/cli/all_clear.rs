@@ -1,0 +1,443 @@
+//! Runs `doctor` against seeded sites that are broken in none, one or several ways. The truth comes from the site.
+//! `SIM_SEED` selects one seed, and `SIM_FIRST` and `SIM_SEEDS` a range.
+//!
+//! - A healthy site gets "nothing is wrong" and no warning, and no other site does.
+//! - Each channel that misses messages, each pause, and each nsqd or request that fails is named.
+//! - A channel that misses nothing is not said to miss anything, and only the released errors change the exit status.
+//! - No deletion is advised while something unseen may have the topic.
+//! - `queues` and /coverage, which the web UI shows, find the same incomplete channels.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::seeds;
+use serde_json::{Value, json};
+
+use crate::support::cli::{CommandOutput, run_cli};
+use crate::support::cluster::Cluster;
+use crate::support::imitated_nsqd::ImitatedNsqd;
+use crate::support::member::Member;
+use crate::support::{http, mock_http, wait_until};
+
+const THREADS: usize = 6;
+
+/// Longer than `doctor` waits for a member.
+const MEMBER_HANG_TIME: Duration = Duration::from_millis(5_200);
+
+const MEMBER_PATHS: [&str; 10] = [
+    "/names",
+    "/channels",
+    "/pinned",
+    "/gaps",
+    "/events",
+    "/nsqds",
+    "/nodes",
+    "/topics",
+    "/explain",
+    "/cluster/members",
+];
+
+/// Each fault concerns the topic `orders`, or one of its nsqds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    RequestTimesOut,
+    DeadMember,
+    Hangs,
+    HangsAndIsHidden,
+    Hidden,
+    Unreachable,
+    StatsFail,
+    LookupdsFail,
+    RequestFails,
+    DeclaredChannel,
+    UndeclaredChannel,
+    ChannelOnNoNsqd,
+    NoConsumer,
+    PausedTopic,
+    PausedChannel,
+    Tombstone,
+}
+
+const FAULTS: [Fault; 16] = {
+    use Fault::*;
+    [
+        RequestTimesOut,
+        DeadMember,
+        Hangs,
+        HangsAndIsHidden,
+        Hidden,
+        Unreachable,
+        StatsFail,
+        LookupdsFail,
+        RequestFails,
+        DeclaredChannel,
+        UndeclaredChannel,
+        ChannelOnNoNsqd,
+        NoConsumer,
+        PausedTopic,
+        PausedChannel,
+        Tombstone,
+    ]
+};
+
+/// The first seeds have each fault in turn, and then two healthy sites.
+const SEEDS_PER_ROUND: u64 = FAULTS.len() as u64 + 2;
+
+struct Site {
+    cluster: Cluster,
+    /// The nsqds of `orders`.
+    nsqds: Vec<ImitatedNsqd>,
+    _other_nsqd: ImitatedNsqd,
+    /// The durable channels of `orders`.
+    channels: BTreeSet<&'static str>,
+    /// Each with the index of the nsqd that it was aimed at.
+    faults: Vec<(Fault, usize)>,
+    proxy: Proxy,
+}
+
+#[test]
+fn doctor_says_that_nothing_is_wrong_only_if_every_channel_gets_its_messages() {
+    seeds::run_in_parallel(seeds::from_environment(SEEDS_PER_ROUND), THREADS, run_seed);
+}
+
+fn run_seed(seed: u64) {
+    let mut random = Random::new(seed, 0);
+    let mut faults = Vec::from_iter(FAULTS.get((seed % SEEDS_PER_ROUND) as usize).copied());
+    if !faults.is_empty() {
+        faults.extend((0..random.below(4)).map(|_| random.pick(&FAULTS)));
+    }
+    let site = Site::new(&faults, &mut random);
+    let command = random.pick(&["doctor", "doctor orders"]);
+    let (text, json) = std::thread::scope(|scope| {
+        let text = scope.spawn(|| site.run(command));
+        let json = site.run(&format!("{command} --output=json"));
+        (text.join().unwrap(), json)
+    });
+    let context = format!(
+        "SIM_SEED={seed}: {command} with {:?}, {:?}: {text:?} {json:?}",
+        site.faults, site.proxy
+    );
+    assert_eq!(
+        text.stdout.contains("nothing is wrong"),
+        site.is_healthy(),
+        "{context}"
+    );
+    if json.code == Some(3) {
+        assert!(
+            site.proxy.has_failed_at(&["/topics", "/nodes"]),
+            "{context}"
+        );
+        return;
+    }
+    let sentences = sentences_of(&json.json());
+    assert_eq!(sentences.is_empty(), site.is_healthy(), "{context}");
+    assert!(json.code == Some(0) || site.may_have_errors(), "{context}");
+    let is_said = |about: &str, part: &str| {
+        let start = format!("{about}: ");
+        sentences
+            .iter()
+            .any(|sentence| sentence.starts_with(&start) && sentence.contains(part))
+    };
+    for (about, part) in site.expected_findings() {
+        assert!(
+            is_said(&about, &part),
+            "nothing about {about} has {part:?}: {context}"
+        );
+    }
+    for channel in site
+        .channels
+        .iter()
+        .filter(|channel| site.nsqds_without(channel).is_empty())
+    {
+        assert!(
+            !is_said(&format!("orders/{channel}"), "(channel-"),
+            "{channel} is blamed: {context}"
+        );
+    }
+    for innocent in ["ephemeral", "mails", "later"] {
+        assert!(
+            !json.stdout.contains(innocent),
+            "{innocent} is blamed: {context}"
+        );
+    }
+    if site.proxy.has_failed_at(&MEMBER_PATHS) {
+        assert!(
+            json.stdout.contains("(unchecked)"),
+            "a failed request is not reported: {context}"
+        );
+    }
+    if site.has_blind_spot() {
+        assert!(
+            !json.stdout.contains(" delete "),
+            "a deletion is advised: {context}"
+        );
+    } else if site.proxy.failing_path.is_none() {
+        site.assert_views_agree(&context);
+    }
+}
+
+/// The errors and the warnings, in the form of the warnings.
+fn sentences_of(result: &Value) -> Vec<String> {
+    let text = |value: &Value| value.as_str().unwrap().to_string();
+    let errors = result["findings"].as_array().unwrap().iter().map(|error| {
+        let [about, problem, kind] = ["about", "problem", "kind"].map(|field| text(&error[field]));
+        format!("{about}: {problem} ({kind})")
+    });
+    errors
+        .chain(result["warnings"].as_array().unwrap().iter().map(text))
+        .collect()
+}
+
+impl Site {
+    fn new(faults: &[Fault], random: &mut Random) -> Site {
+        let size = if faults.contains(&Fault::DeadMember) {
+            3
+        } else {
+            1
+        };
+        let cluster = Cluster::start_with_leader_first(size, &["--tombstone-lifetime=1h"]);
+        let member = &cluster.members[0];
+        member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
+        member.post_with_retry("/declare?set=shop&topic=later&channel=work");
+        wait_until("the member has reported its address", || {
+            member.get_with_retry("/cluster/members").json()["members"][0]["tcp_address"]
+                .is_string()
+        });
+        let nsqds = (0..random.between(2, 4)).map(|_| {
+            let optional = ["mails/send", "orders/tail#ephemeral", "tmp#ephemeral/work"];
+            let mut names = vec!["orders/billing", "orders/audit"];
+            names.extend(optional.into_iter().filter(|_| random.percent_chance(50)));
+            ImitatedNsqd::start(member, &names)
+        });
+        let mut site = Site {
+            nsqds: nsqds.collect(),
+            _other_nsqd: ImitatedNsqd::start(member, &["mails/send"]),
+            cluster,
+            channels: ["billing", "audit"].into(),
+            faults: Vec::new(),
+            proxy: Proxy::default(),
+        };
+        for fault in faults {
+            // The first nsqd stays reachable and listed, so that the topic always has one.
+            let index = 1 + random.index(site.nsqds.len() - 1);
+            // An nsqd has only one interceptor.
+            if *fault != Fault::LookupdsFail || !site.is_silent(index) {
+                site.inject(*fault, index, random);
+            }
+        }
+        site
+    }
+
+    fn member(&self) -> &Member {
+        &self.cluster.members[0]
+    }
+
+    fn inject(&mut self, fault: Fault, index: usize, random: &mut Random) {
+        self.faults.push((fault, index));
+        let (member, nsqd) = (&self.cluster.members[0], &self.nsqds[index]);
+        let fail = |failing: &'static str| {
+            nsqd.intercept(move |path, _| (path == failing).then(|| (500, String::new())))
+        };
+        if matches!(fault, Fault::Hidden | Fault::HangsAndIsHidden) {
+            self.proxy.hidden_http_ports.push(json!(nsqd.http_port));
+        }
+        match fault {
+            Fault::Hidden => {}
+            Fault::Hangs | Fault::HangsAndIsHidden => nsqd.hang(),
+            Fault::Unreachable => nsqd.intercept(|_, _| Some((0, String::new()))),
+            Fault::StatsFail => fail("/stats"),
+            Fault::LookupdsFail => fail("/config/nsqlookupd_tcp_addresses"),
+            Fault::DeadMember => self.cluster.members[2].kill(),
+            Fault::RequestFails | Fault::RequestTimesOut => {
+                self.proxy.failing_path = Some(random.pick(&MEMBER_PATHS));
+                self.proxy.hangs = fault == Fault::RequestTimesOut;
+            }
+            Fault::DeclaredChannel => {
+                self.channels.insert("shipping");
+                member.post_with_retry("/declare?set=shop&topic=orders&channel=shipping");
+                for nsqd in &self.nsqds[..random.index(index + 1)] {
+                    nsqd.state().create("orders", "shipping");
+                }
+            }
+            Fault::UndeclaredChannel => {
+                self.channels.insert("fraud");
+                nsqd.state().create("orders", "fraud");
+            }
+            Fault::ChannelOnNoNsqd => {
+                self.channels.insert("old");
+                member.post_with_retry("/channel/create?topic=orders&channel=old");
+            }
+            Fault::NoConsumer => nsqd.state().channel("orders", "audit").depth = 1,
+            Fault::PausedTopic => nsqd.state().topic("orders").paused = true,
+            Fault::PausedChannel => nsqd.state().channel("orders", "audit").paused = true,
+            Fault::Tombstone => {
+                for nsqd in &self.nsqds {
+                    member.post_with_retry(&format!(
+                        "/topic/tombstone?topic=orders&node=127.0.0.1:{}",
+                        nsqd.http_port
+                    ));
+                }
+            }
+        }
+    }
+
+    fn run(&self, command: &str) -> CommandOutput {
+        let start = |port| {
+            let proxy = self.proxy.clone();
+            mock_http::Server::start(move |_, target, _| proxy.respond(port, target))
+        };
+        let servers = Vec::from_iter(self.cluster.http_ports().into_iter().map(start));
+        let ports = Vec::from_iter(servers.iter().map(|server| server.port));
+        run_cli(&ports, &Vec::from_iter(command.split(' ')))
+    }
+}
+
+/// The truth.
+impl Site {
+    fn has(&self, faults: &[Fault]) -> bool {
+        self.faults.iter().any(|(fault, _)| faults.contains(fault))
+    }
+
+    /// A route that fails does no harm to a command that does not use it.
+    fn is_healthy(&self) -> bool {
+        let is_in_proxy = |fault| matches!(fault, Fault::RequestFails | Fault::RequestTimesOut);
+        self.faults.iter().all(|(fault, _)| is_in_proxy(*fault))
+            && !self.proxy.has_failed_at(&MEMBER_PATHS)
+    }
+
+    fn may_have_errors(&self) -> bool {
+        use Fault::*;
+        self.has(&[DeadMember, Hangs, Unreachable, DeclaredChannel, Tombstone])
+    }
+
+    /// Whether an nsqd does not report its queues.
+    fn is_silent(&self, index: usize) -> bool {
+        use Fault::*;
+        [Hangs, HangsAndIsHidden, Unreachable, StatsFail]
+            .iter()
+            .any(|fault| self.faults.contains(&(*fault, index)))
+    }
+
+    fn has_blind_spot(&self) -> bool {
+        // The list of the members says nothing about queues.
+        let lacks_registry = self.proxy.has_failed_at(&MEMBER_PATHS)
+            && !self.proxy.has_failed_at(&["/cluster/members"]);
+        lacks_registry
+            || self.has(&[Fault::DeadMember])
+            || (0..self.nsqds.len()).any(|index| self.is_silent(index))
+    }
+
+    fn nsqds_without(&self, channel: &str) -> Vec<usize> {
+        let lacks = |index: &usize| {
+            !self.nsqds[*index]
+                .state()
+                .topic("orders")
+                .channels
+                .contains_key(channel)
+        };
+        (0..self.nsqds.len()).filter(lacks).collect()
+    }
+
+    /// What findings must be about, each with a part of its text.
+    fn expected_findings(&self) -> Vec<(String, String)> {
+        if self.proxy.has_failed_at(&["/nsqds"]) {
+            return Vec::new();
+        }
+        let mut expected = Vec::new();
+        for &(fault, index) in &self.faults {
+            let address = &*self.nsqds[index].address;
+            let (about, part) = match fault {
+                Fault::Hidden | Fault::HangsAndIsHidden => (address, "is hidden"),
+                Fault::Tombstone => ("orders", "(tombstoned)"),
+                _ if fault == Fault::LookupdsFail || self.is_silent(index) => (address, ""),
+                Fault::NoConsumer => ("orders/audit", "(no-consumer)"),
+                Fault::PausedTopic => ("orders", "(paused)"),
+                Fault::PausedChannel => ("orders/audit", "(paused)"),
+                _ => continue,
+            };
+            expected.push((about.into(), part.into()));
+        }
+        for channel in &self.channels {
+            let is_visible = self
+                .nsqds_without(channel)
+                .into_iter()
+                .any(|index| !self.is_silent(index));
+            if is_visible && !self.proxy.has_failed_at(&["/names", "/channels"]) {
+                let is_gap = *channel == "shipping" && !self.proxy.has_failed_at(&["/pinned"]);
+                let kind = if is_gap { "(channel-gap)" } else { "(channel-" };
+                expected.push((format!("orders/{channel}"), kind.into()));
+            }
+        }
+        expected
+    }
+
+    fn assert_views_agree(&self, context: &str) {
+        let result = self
+            .run("queues orders --output=json")
+            .expect_code(0)
+            .json();
+        let coverage = self.member().get_with_retry("/coverage").json();
+        for channel in &self.channels {
+            let missing = self.nsqds_without(channel).len();
+            let delivery = match missing {
+                0 => "complete",
+                all if all == self.nsqds.len() => "no_messages",
+                _ => "incomplete",
+            };
+            let mut queues = result["queues"].as_array().unwrap().iter();
+            let queue = queues.find(|queue| queue["channel"] == *channel).unwrap();
+            assert_eq!(queue["delivery"], delivery, "{channel}: {context}");
+            assert_eq!(
+                coverage["topics"]["orders"][channel]["missing"], missing,
+                "{channel}: {context}"
+            );
+        }
+    }
+}
+
+/// Stands in front of each member. It also hides nsqds, because a short timeout for PINGs would hide the healthy ones too on
+/// a slow machine.
+#[derive(Debug, Clone, Default)]
+struct Proxy {
+    hidden_http_ports: Vec<Value>,
+    failing_path: Option<&'static str>,
+    hangs: bool,
+    has_failed: Arc<AtomicBool>,
+}
+
+impl Proxy {
+    fn has_failed_at(&self, paths: &[&str]) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+            && self.failing_path.is_some_and(|path| paths.contains(&path))
+    }
+
+    fn respond(&self, port: u16, target: &str) -> (u16, String) {
+        let path = target.split('?').next().unwrap();
+        if self.failing_path == Some(path) {
+            self.has_failed.store(true, Ordering::Relaxed);
+            if self.hangs {
+                std::thread::sleep(MEMBER_HANG_TIME);
+            }
+            return (503, r#"{"message":"BUSY"}"#.into());
+        }
+        let Some(response) = http::get_with_long_timeout(port, target) else {
+            return (0, String::new());
+        };
+        let mut body = response.json();
+        let list = match path {
+            "/nodes" => body["producers"].as_array_mut(),
+            "/nsqds" => body["nsqds"].as_array_mut(),
+            _ => None,
+        };
+        if let Some(nsqds) = list {
+            for nsqd in nsqds.iter_mut() {
+                nsqd["hidden"] = json!(self.hidden_http_ports.contains(&nsqd["http_port"]));
+            }
+            nsqds.retain(|nsqd| nsqd["hidden"] == false || target.contains("hidden=true"));
+        }
+        (response.status, body.to_string())
+    }
+}
