@@ -1,6 +1,6 @@
 //! Assembles the body of GET /coverage: on how many of its topic's nsqds each channel exists.
 
-use std::sync::Arc;
+use raftlookupd_raft::storage::registry::db::CoverageScan;
 
 use super::json::write_separator;
 use super::paging::{RegistrySource, RegistryView};
@@ -26,7 +26,10 @@ impl<S: RegistrySource> RegistryView<'_, S> {
             write_separator(&mut is_first, writer);
             writer.write_json(&*topic);
             writer.write_raw(b":{");
-            self.write_topic_coverage(&topic, channel, writer)?;
+            match channel {
+                Some(channel) => self.write_channel_coverage(&topic, channel, writer)?,
+                None => self.write_topic_coverage(&topic, writer)?,
+            }
             writer.write_raw(b"}");
             writer.end_page()?;
         }
@@ -34,70 +37,81 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         Ok(())
     }
 
+    /// Writes only counts, because naming the nsqds of every channel would multiply the size by their number.
     fn write_topic_coverage(
         &self,
         topic: &str,
-        only: Option<&str>,
         writer: &mut impl BodyWriter,
     ) -> Result<(), BuildError> {
-        let mut channels = match only {
-            Some(channel) => {
-                let key = self.read(|db| db.shared_key(topic, Some(channel)));
-                Vec::from_iter(key.and_then(|(_, listed)| listed))
-            }
-            None => self.channels_after(topic, None),
-        };
+        // The names come first, or a channel that is created during the scan would seem to be missing.
+        let mut pages = Vec::new();
+        let mut page = self.channels_after(topic, None);
+        while let Some(last) = page.last() {
+            let next = self.channels_after(topic, Some(last));
+            pages.push(std::mem::replace(&mut page, next));
+            writer.end_page()?;
+        }
+        let mut scan = CoverageScan::default();
+        while !pages.is_empty() && !self.read(|db| scan.step(db, topic)) {
+            writer.end_page()?;
+        }
         let mut is_first = true;
-        while let Some(last) = channels.last() {
-            // Naming the nsqds for every channel would multiply the size of the response by their number.
-            let coverages = self.count_nsqds(topic, &channels, only.is_some(), writer)?;
-            for (channel, coverage) in channels.iter().zip(&coverages) {
+        for page in pages {
+            for channel in page {
+                let present = scan.channel_nsqds(&channel);
+                let coverage = ChannelCoverage {
+                    present,
+                    missing: scan.topic_nsqds() - present,
+                    missing_on: None,
+                };
                 write_separator(&mut is_first, writer);
-                writer.write_json(&**channel);
-                writer.write_raw(b":");
-                writer.write_json(coverage);
+                write_entry(&channel, &coverage, writer);
             }
-            if only.is_some() {
-                break;
-            }
-            channels = self.channels_after(topic, Some(last));
+            writer.end_page()?;
         }
         Ok(())
     }
 
-    /// Returns the coverage of each channel, in the same order.
-    fn count_nsqds(
+    fn write_channel_coverage(
         &self,
         topic: &str,
-        channels: &[Arc<str>],
-        with_addresses: bool,
+        channel: &str,
         writer: &mut impl BodyWriter,
-    ) -> Result<Vec<ChannelCoverage>, BuildError> {
-        let empty = ChannelCoverage {
-            present: 0,
-            missing: 0,
-            missing_on: with_addresses.then(Vec::new),
-        };
-        let mut coverages = vec![empty; channels.len()];
-        let mut cursor = None;
+    ) -> Result<(), BuildError> {
+        if self
+            .read(|db| db.shared_key(topic, Some(channel)))
+            .is_none()
+        {
+            return Ok(());
+        }
+        let (mut present, mut missing_on, mut cursor) = (0, Vec::new(), None);
         loop {
             cursor = self.read(|db| {
-                db.coverage_after(topic, channels, cursor, |nsqd, index, has_channel| {
-                    let coverage = &mut coverages[index];
+                db.channel_coverage_after(topic, channel, cursor, |nsqd, has_channel| {
                     if has_channel {
-                        coverage.present += 1;
-                        return;
-                    }
-                    coverage.missing += 1;
-                    if let Some(addresses) = &mut coverage.missing_on {
-                        addresses.push(join_host_port(&nsqd.broadcast_address, nsqd.tcp_port));
+                        present += 1;
+                    } else {
+                        missing_on.push(join_host_port(&nsqd.broadcast_address, nsqd.tcp_port));
                     }
                 })
             });
             writer.end_page()?;
             if cursor.is_none() {
-                return Ok(coverages);
+                break;
             }
         }
+        let coverage = ChannelCoverage {
+            present,
+            missing: missing_on.len(),
+            missing_on: Some(missing_on),
+        };
+        write_entry(channel, &coverage, writer);
+        Ok(())
     }
+}
+
+fn write_entry(channel: &str, coverage: &ChannelCoverage, writer: &mut impl BodyWriter) {
+    writer.write_json(channel);
+    writer.write_raw(b":");
+    writer.write_json(coverage);
 }

@@ -259,6 +259,42 @@ fn coverage_counts_each_nsqd_once_across_pages_and_members() {
 }
 
 #[test]
+fn the_steps_of_a_coverage_scan_are_bounded_and_follow_the_claims() {
+    // Each nsqd has its own channels.
+    for (hosts, channels_per_host, expected_steps) in [(1_000, 1, 2), (2, 4_500, 3)] {
+        let mut db = RegistrationDb::new();
+        let name = |host, number| format!("c{host}-{number}");
+        for host in 0..hosts {
+            let attach = Event::Attach {
+                producer: producer(host),
+                remote_address: String::new(),
+                info: PeerInfo::default(),
+                at: 0,
+            };
+            let claims = (0..channels_per_host).map(|number| Event::Claim {
+                producer: producer(host),
+                topic: "a".into(),
+                channel: Some(name(host, number)),
+            });
+            apply(
+                &mut db,
+                1,
+                host as u64 + 1,
+                [attach].into_iter().chain(claims).collect(),
+            );
+        }
+        let mut scan = raftlookupd_raft::storage::registry::db::CoverageScan::default();
+        assert_eq!((1..100).find(|_| scan.step(&db, "a")), Some(expected_steps));
+        assert_eq!(scan.topic_nsqds(), hosts);
+        assert!(
+            db.channels("a")
+                .unwrap()
+                .all(|channel| scan.channel_nsqds(channel) == 1)
+        );
+    }
+}
+
+#[test]
 fn responses_do_not_depend_on_the_page_size() {
     for seed in 0..60 {
         let db = random_registry(seed);

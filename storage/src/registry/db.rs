@@ -83,6 +83,7 @@ pub use apply::{ApplyResult, ProposalApplier, StepResult};
 use attachments::NumberPool;
 use change_set::ChangeSet;
 pub use change_set::{Change, Garbage, Invalidations};
+pub use coverage::CoverageScan;
 pub use explain::{
     ChannelDeletion, ExplainedAttachment, ProducerExplanation, TopicExplanation, TopicLoss,
 };
