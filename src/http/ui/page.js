@@ -89,12 +89,12 @@ function poll(signal, path, onResult, getParameters = () => ({}), interval = POL
           render();
         }
       }
-      // Back off if responses are slow, so that an open tab adds little load to a busy member.
-      const delay = Math.max(interval, 10 * (performance.now() - start));
-      await new Promise((resolve) => {
+      const due = new Promise((resolve) => {
         wake = resolve;
-        setTimeout(resolve, delay);
+        setTimeout(resolve, interval);
       });
+      // Back off if responses are slow, even when woken, so that an open tab adds little load to a busy member.
+      await Promise.all([due, sleep(10 * (performance.now() - start))]);
     }
   };
   run();
@@ -204,12 +204,11 @@ const routes = {
     }
     state.topicName = topicName;
     const refreshExplanation = pollExplanation(signal, { topic: topicName });
-    const refreshCoverage = pollCoverage(signal, { topic: topicName });
+    pollCoverage(signal, { topic: topicName });
     const refreshEvents = pollRecentEvents(signal, { topic: topicName });
     const onChange = (lookup) => {
       update({ lookup });
       refreshExplanation();
-      refreshCoverage();
       refreshEvents();
     };
     watchTopic(topicName, signal, onChange, (isLive) => update({ isLive }));
