@@ -10,6 +10,18 @@ const isEphemeral = ({ name }) => name.endsWith("#ephemeral");
 /** Whether a durable channel misses messages. An ephemeral channel exists only where its consumers are connected. */
 export const isIncomplete = (channel) => channel.missing > 0 && !isEphemeral(channel);
 
+export const INCOMPLETE_TOPICS_ROUTE = "#/topics?incomplete";
+
+/** Counts the topics with incomplete channels, and links to their list. */
+export function incompleteBanner({ channelsByTopic, channelsError }) {
+  const topics = [...channelsByTopic?.values() ?? []].filter((channels) => channels.some(isIncomplete)).length;
+  return h("div", {},
+    topics > 0 && banner("warning",
+      h("strong", {}, link(INCOMPLETE_TOPICS_ROUTE, `${count(topics, "topic has", "topics have")} incomplete channels.`)),
+      " Such a channel misses the messages of the nsqds that lack it."),
+    channelsError && muted(`The channels cannot be loaded (${channelsError}), so what this page says about them may be out of date.`));
+}
+
 /** The channels that a lookup lists, with their coverage if it is known. A pending channel has none yet. */
 export function channelsWithCoverage({ lookup, coverage = [] }) {
   const byName = new Map(coverage.map((entry) => [entry.name, entry]));

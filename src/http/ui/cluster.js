@@ -1,5 +1,6 @@
 // The views of the cluster's health, and the login.
 
+import { incompleteBanner } from "./channels.js";
 import { h } from "./dom.js";
 import { ago, bytes, compareText, count, duration, number, utc } from "./format.js";
 import { memberLink } from "./links.js";
@@ -74,7 +75,7 @@ export function clusterSummary(state, isClusterView, needsToken) {
     problems.push(`this member has ${count(status.pending_registrations, "pending registration")}, which other members may not list`);
   }
   if (problems.length === 0) {
-    return { severity: "good", label: "healthy" };
+    return healthyBadge(state);
   }
   const details = isClusterView
     ? h("ul", {}, problems.map((problem) => h("li", {}, withCode(problem))))
@@ -86,6 +87,14 @@ export function clusterSummary(state, isClusterView, needsToken) {
   }
   const label = health.healthy ? "warning" : "degraded";
   return { severity: "warning", label, summary: summary(warningTitle(state), whatStillWorks(state)), details };
+}
+
+/** The badge of a cluster whose members have no problem. It is green only if no declared channel misses messages. */
+function healthyBadge({ gaps, gapsError }) {
+  if (gaps?.length > 0) {
+    return { severity: "warning", label: "channels missing" };
+  }
+  return { severity: gaps && !gapsError ? "good" : "neutral", label: gapsError ? "channels unknown" : "healthy" };
 }
 
 function warningTitle(state) {
@@ -160,10 +169,11 @@ export function cluster(state) {
     && pending === 0;
   return [
     h("h1", {}, "Cluster"),
-    h("div", {}, isAllClear && banner("good", `Healthy: all members are up to date.${members.length === 1 ? " A single member is not replicated." : ""}`)),
     missingBanner(state),
     gapBanner(state),
+    incompleteBanner(state),
     h("div", {}, status.repair_warnings?.map((warning) => banner("warning", h("strong", {}, "Warning: "), withCode(warning)))),
+    h("div", {}, isAllClear && banner("good", `Healthy: all members are up to date.${members.length === 1 ? " A single member is not replicated." : ""}`)),
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
       field("Members up", healthError ? "unknown" : `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),

@@ -59,7 +59,7 @@ export function nsqds(state) {
 
 /** One nsqd and its topics. */
 export function nsqd(state) {
-  const { nsqdAddress, nodes, gaps = [] } = state;
+  const { nsqdAddress, nodes, nsqdGaps: gaps = [] } = state;
   const node = nodes?.find((candidate) => address(candidate) === nsqdAddress);
   const { members, pending, pending_topics: pendingNames } = (node && nsqdLookup(state)(node)) ?? {};
   const heading = [breadcrumb("#/nsqds", "nsqds"), h("h1", {}, hostAndPort(nsqdAddress), pendingTag(pending))];
@@ -74,7 +74,7 @@ export function nsqd(state) {
   return [
     heading,
     h("div", {}, pending && banner("warning", "Some registrations of this nsqd are not committed yet, so other members may not list them.")),
-    gapBanner(state),
+    gapBanner({ gaps }),
     h("dl", { class: "details" },
       field("Hostname", node.hostname),
       field("Members", memberTags(members)),

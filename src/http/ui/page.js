@@ -1,6 +1,7 @@
 // The entry point: routes by URL fragment, fetches the data of the current view, and renders it.
 
 import { ApiError, getBackupTime, getJson, hasToken, setToken, sleep, watchTopic, watchTopicList } from "./api.js";
+import { INCOMPLETE_TOPICS_ROUTE } from "./channels.js";
 import { patchChildren } from "./dom.js";
 import { escapeInvisible } from "./format.js";
 import { handleTableEvents, resetTables } from "./table.js";
@@ -19,8 +20,8 @@ const RECENT_EVENTS = 10;
 
 /** The fields of `state` that belong to a single view, and are cleared on navigation. */
 const VIEW_FIELDS = [
-  "topicName", "channelName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps", "gaps",
-  "coverage", "coverageError",
+  "topicName", "channelName", "nsqdAddress", "lookup", "isLive", "explanation", "explainError", "events", "eventGaps", "nsqdGaps",
+  "coverage", "coverageError", "showsIncomplete",
 ];
 
 const byId = (id) => document.getElementById(id);
@@ -66,7 +67,7 @@ function updateTitle() {
 /** The decoded segments of the URL fragment. */
 function pathSegments() {
   try {
-    return location.hash.replace(/^#\//, "").split("/").map(decodeURIComponent).filter(Boolean);
+    return location.hash.replace(/^#\/|\?.*/g, "").split("/").map(decodeURIComponent).filter(Boolean);
   } catch {
     return [];
   }
@@ -125,9 +126,9 @@ const pollIdleNames = (signal, interval) => poll(signal, "idle", (json) => {
   state.idleNames = json ?? state.idleNames;
 }, () => ({}), interval);
 
-const pollGaps = (signal, parameters = {}) => poll(signal, "gaps", (json) => {
-  state.gaps = json?.gaps ?? state.gaps;
-}, () => parameters);
+const pollNsqdGaps = (signal, producer) => poll(signal, "gaps", (json) => {
+  state.nsqdGaps = json?.gaps ?? state.nsqdGaps;
+}, () => ({ producer }));
 
 /** Turns a response of /coverage into a map from each topic to the list of its channels. */
 function parseCoverage(json) {
@@ -182,7 +183,7 @@ const routes = {
   ""(signal) {
     pollBackupTime(signal);
     pollPins(signal);
-    pollGaps(signal);
+    pollChannels(signal);
     pollPendingNsqds(signal);
     return views.cluster;
   },
@@ -193,8 +194,8 @@ const routes = {
       pollCoverage(signal, { topic: topicName, channel: channelName });
       return views.channel;
     }
-    pollGaps(signal);
     if (topicName === undefined) {
+      state.showsIncomplete = location.hash === INCOMPLETE_TOPICS_ROUTE;
       watchTopicList(signal, (topics) => update({ topics }));
       pollNodes(signal);
       pollPendingNsqds(signal);
@@ -218,11 +219,10 @@ const routes = {
     pollNodes(signal);
     pollNsqds(signal);
     if (nsqdAddress === undefined) {
-      pollGaps(signal);
       return views.nsqds;
     }
     state.nsqdAddress = nsqdAddress;
-    pollGaps(signal, { producer: nsqdAddress });
+    pollNsqdGaps(signal, nsqdAddress);
     pollRecentEvents(signal, { producer: nsqdAddress });
     return views.nsqd;
   },
@@ -280,12 +280,18 @@ const refreshHealth = poll(pageSignal, "cluster/health", (json, error) => {
 const refreshStatus = poll(pageSignal, "cluster/status", (json) => {
   state.status = json ?? state.status;
 });
+// The badge of every view depends on the gaps.
+const refreshGaps = poll(pageSignal, "gaps", (json, error) => {
+  state.gaps = json?.gaps ?? state.gaps;
+  state.gapsError = error;
+});
 
 function submitToken(fields) {
   setToken(fields.get("token").trim());
   state.healthError = undefined;
   refreshHealth();
   refreshStatus();
+  refreshGaps();
   navigate();
   content.focus();
 }

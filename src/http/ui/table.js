@@ -25,12 +25,13 @@ export function resetTables() {
  * - `searchText` (optional): returns the text of an item that the filter field searches.
  * - `filterLabel` (optional): the label of the filter field.
  * - `states` (optional): the choices of the "Show" menu, each with a predicate.
+ * - `initialState` (optional): the choice with which the table opens.
  * - `minItemsForFilter` (optional): shorter tables have no filter.
  */
 export function table(items, options) {
-  const { id, noun, columns, empty, sortBy, descending = false, searchText, minItemsForFilter = 0 } = options;
+  const { id, noun, columns, empty, sortBy, descending = false, searchText, minItemsForFilter = 0, initialState = "all" } = options;
   if (!settingsById.has(id)) {
-    settingsById.set(id, { filter: "", state: "all", sortBy, descending, page: 0 });
+    settingsById.set(id, { filter: "", state: initialState, sortBy, descending, page: 0 });
   }
   const settings = settingsById.get(id);
   const isFiltered = settings.filter.trim() !== "" || settings.state !== "all";

@@ -1,6 +1,6 @@
 // The views of all topics, and of one.
 
-import { channelsWithCoverage, channelTable, isIncomplete } from "./channels.js";
+import { channelsWithCoverage, channelTable, incompleteBanner, isIncomplete } from "./channels.js";
 import { isBehind, memberTags } from "./cluster.js";
 import { h } from "./dom.js";
 import { recentEvents } from "./events.js";
@@ -43,7 +43,8 @@ const exemptionTags = (reasons) => reasons.map((reason) => [" ", tag("neutral", 
 /** All topics, with their nsqds. */
 export function topics(state) {
   const { topics: names, nodes, channelsByTopic, idleNames, gaps = [] } = state;
-  if (!names) {
+  // Without the channels, the filter would claim that no topic matches.
+  if (!names || (state.showsIncomplete && !channelsByTopic && !state.channelsError)) {
     return [h("h1", {}, "Topics"), loading("topics")];
   }
   const exemptionsOf = exemptionLookup(state);
@@ -83,7 +84,7 @@ export function topics(state) {
     h("h1", {}, "Topics"),
     missingBanner(state),
     gapBanner(state),
-    h("div", {}, state.channelsError && muted(`The channels cannot be loaded (${state.channelsError}), so the filter and the marks may miss some.`)),
+    incompleteBanner(state),
     table(topicsWithNsqds(names, nodes), {
       id: "topics",
       caption: "Topics",
@@ -92,6 +93,7 @@ export function topics(state) {
       sortBy: "Topic",
       searchText: ({ name }) => `${name}\n${channelNamesOf(name).join("\n")}`,
       filterLabel: "Filter topics and channels",
+      initialState: state.showsIncomplete ? "with incomplete channels" : "all",
       states: {
         idle: isIdle,
         "without nsqds": ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,

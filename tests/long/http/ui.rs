@@ -387,6 +387,38 @@ fn the_ui_shows_which_channels_get_all_messages() {
 }
 
 #[test]
+fn the_first_page_leads_to_incomplete_channels_and_only_a_gap_changes_the_badge() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let wait_for_badge = |browser: &mut Browser, class: &str| {
+        wait_until(class, || {
+            browser.evaluate("document.getElementById('state').className") == class
+        });
+    };
+    let member = Member::start_single(&[]);
+    let [mut first, mut second] =
+        ["h1", "h2"].map(|host| member.register_nsqd(host, "orders", "billing"));
+    first.register_with_retry("orders", "fraud");
+    first.register_with_retry("mails", "tail#ephemeral");
+    second.register_with_retry("mails", "");
+
+    browser.open(&ui_url(&member, "#/"));
+    browser.wait_for_texts(&["1 topic has incomplete channels."]);
+    wait_for_badge(&mut browser, "badge good");
+    browser.evaluate("document.querySelector('.banner a').click()");
+    wait_for_rows(&mut browser, "topics", 1, &["orders"]);
+    browser.wait_for_texts(&["1 topic has incomplete channels.", "1 of 2 topics"]);
+
+    browser.evaluate("location.hash = '#/events'");
+    member.post_with_retry("/declare?set=shop&topic=orders&channel=fraud");
+    wait_for_badge(&mut browser, "badge warning");
+    second.register_with_retry("orders", "fraud");
+    wait_for_badge(&mut browser, "badge good");
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
+}
+
+#[test]
 fn idle_means_the_same_in_all_views() {
     let Some(mut browser) = Browser::start() else {
         return;
