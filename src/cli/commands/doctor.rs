@@ -58,7 +58,7 @@ that differ. Each nsqd logs the check as \"failed to read protocol version - EOF
 
 JSON fields: checked, warnings, and findings [{{kind, about, problem, advice}}].
 Exit status: 0 no error was found, 1 an error was found or the token was refused, 3 no endpoint responds.
-Warnings, including those about certificates and clocks, do not change it. The last line says \"nothing is wrong\"
+Warnings, including those about certificates and clocks, do not change it. The verdict is \"nothing is wrong\"
 only if there is no warning either."
     )
 }
