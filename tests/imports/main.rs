@@ -13,16 +13,24 @@ mod paths;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use graph::{Graph, find_cycles};
 
 /// The source directories of the crates.
 const SOURCE_DIRS: [&str; 3] = ["storage/src", "raft/src", "src"];
 
+/// The tests share the graphs, because parsing the sources takes seconds.
+static IMPORT_GRAPHS: LazyLock<BTreeMap<&str, Graph>> = LazyLock::new(|| {
+    SOURCE_DIRS
+        .map(|sources| (sources, import_graph(sources)))
+        .into()
+});
+
 #[test]
 fn no_directory_has_an_import_cycle() {
     let dirs = SOURCE_DIRS.map(|sources| {
-        let dirs = group_by_dir(&import_graph(sources)).into_iter();
+        let dirs = group_by_dir(&IMPORT_GRAPHS[sources]).into_iter();
         let found = dirs.map(|(dir, graph)| {
             let dir = format!("{sources}/{dir}");
             format_cycles(dir.trim_end_matches('/'), find_cycles(graph))
@@ -34,7 +42,7 @@ fn no_directory_has_an_import_cycle() {
 
 #[test]
 fn only_the_dispatcher_imports_a_command_and_no_command_imports_the_dispatcher() {
-    let graph = import_graph("src");
+    let graph = &IMPORT_GRAPHS["src"];
     assert!(graph["cli"].contains("cli::commands::doctor"));
     let mut violations = Vec::new();
     for (from, imports) in graph.iter().filter(|(from, _)| from.starts_with("cli::")) {

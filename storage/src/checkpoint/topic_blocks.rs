@@ -355,7 +355,7 @@ mod tests {
                 rows.values()
                     .all(|chunk| chunk.len() <= MAX_INLINE_VALUE_BYTES)
             );
-            let joined = rows.values().flatten().copied().collect::<Vec<u8>>();
+            let joined = Vec::from_iter(rows.values().map(|chunk| &chunk[..])).concat();
             let read: Vec<BlockEntry<'_>> = decode_block(&joined).map(Result::unwrap).collect();
             assert_eq!(read, topics_of_it);
             let removed: Vec<Vec<u8>> =
@@ -392,7 +392,7 @@ mod tests {
         fn read(&self, number: u64) -> Result<Vec<u8>> {
             let rows = self.0.borrow();
             let chunks = rows.range(key_range(number));
-            Ok(chunks.flat_map(|(_, chunk)| chunk).copied().collect())
+            Ok(Vec::from_iter(chunks.map(|(_, chunk)| &chunk[..])).concat())
         }
 
         fn apply(&self, changes: Vec<KeyChange>) {

@@ -109,9 +109,14 @@ pub fn flush(log: &RaftLog) {
 pub fn entry(index: u64, length: usize) -> (u64, Vec<u8>) {
     let mut bytes = index.to_be_bytes().to_vec();
     let mut rng = Random(index);
-    while bytes.len() < length {
+    while bytes.len() < length.min(MAX_RANDOM_BYTES) {
         bytes.extend_from_slice(&rng.next_u64().to_be_bytes());
     }
+    // The period is prime, so that no two nearby blocks of a file are equal.
+    let filler = Vec::from_iter(1..=251);
+    bytes.extend_from_slice(
+        &filler.repeat(length.saturating_sub(bytes.len()).div_ceil(filler.len())),
+    );
     bytes.truncate(length.max(8));
     (index, bytes)
 }
@@ -177,6 +182,9 @@ pub fn open_with_repair(path: &Path) -> Result<Store> {
     let purge_point = |_: &[u8]| Ok(Some(PURGE_POINT.to_vec()));
     Store::open_checked(path, Arc::new(SystemDisk), purge_point, |_| Ok(()))
 }
+
+/// Only the beginning of a large entry is random. The rest just fills segments, and is quick to generate and to search.
+const MAX_RANDOM_BYTES: usize = 16 << 10;
 
 /// The purge point at any snapshot.
 pub const PURGE_POINT: &[u8] = b"point";

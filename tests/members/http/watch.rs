@@ -87,8 +87,9 @@ fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
     let cluster = Cluster::start(1, &[]);
     let member = &cluster.members[0];
     let mut nsqd = member.connect_nsqd("h1");
-    for number in 0..1100 {
-        nsqd.register_with_retry("orders", &format!("{number:060}"));
+    let lines = (0..1100).map(|number| format!("REGISTER orders {number:060}"));
+    for line in nsqd.pipeline_in_windows(&Vec::from_iter(lines), 100) {
+        nsqd.command_with_retry(&line);
     }
     // Use several streams, because a stream may not have noticed the change yet.
     let streams: Vec<TcpStream> = (0..5)
