@@ -53,13 +53,13 @@ jobs:
           --include-ignored does_no_harm repair_completes across_regions accepted_timing
       - name: Scripts
         if: ${{ !cancelled() }}
-        run: "SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"
+        run: "ALL_VARIANTS=1 SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"
       - name: Replay of members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored a_seed_replays_exactly
       - name: Storage
         if: ${{ !cancelled() }}
-        run: LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage
+        run: ALL_VARIANTS=1 LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage
 
   planted-bugs:
     runs-on: ubuntu-24.04

@@ -5,6 +5,7 @@
 
 use crate::support::{RegistryDriver, append, attach, claim, entry, release};
 use raftlookupd_storage::data_dir::{DiskUsage, Store};
+use raftlookupd_test_kit::sample;
 
 /// The number of entries that stay in the log.
 const RETAINED_ENTRIES: u64 = 100;
@@ -20,7 +21,7 @@ const ROUNDS: u64 = 20;
 const MAX_LOG_BYTES: u64 = 3 * (4 << 20) + RETAINED_ENTRIES * 6000;
 
 #[test]
-fn churn_stays_within_bounds() {
+fn churn_stays_within_bounds_sampled() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let (log, checkpoint) = (store.log(), store.checkpoint());
@@ -29,7 +30,7 @@ fn churn_stays_within_bounds() {
     let mut next = 0;
     let mut written = 0;
     let mut bound = u64::MAX;
-    for round in 0..ROUNDS {
+    for round in 0..sample::count(WARM_UP_ROUNDS + 2, ROUNDS) {
         for batch in 0..BATCHES_PER_ROUND {
             append(&log, vec![entry(next, 6000)]);
             written += 6000;

@@ -15,6 +15,7 @@ use std::sync::mpsc;
 
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 use support::{
     RegistryDriver, attach, claim, entry, flush, indexes, load, number, release, repetitions, vote,
 };
@@ -26,11 +27,11 @@ const DATA_PATH_ENV: &str = "RAFTLOOKUPD_KILL9_DATA_PATH";
 const MAX_IN_FLIGHT_APPENDS: usize = 4;
 
 #[test]
-fn nothing_acknowledged_is_lost() {
+fn nothing_acknowledged_is_lost_sampled() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
     let mut rng = Random(9);
-    for cycle in 0..repetitions("KILLS", 20) {
+    for cycle in 0..repetitions("KILLS", sample::count(6, 20)) {
         let lines_before_kill = 1 + rng.below(400);
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child", "--ignored", "--nocapture"])

@@ -11,6 +11,7 @@ use crate::support::{
 use raftlookupd_storage::data_dir::DiskUsage;
 use raftlookupd_storage::wal::RaftLog;
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 use raftlookupd_test_kit::wait::wait_until;
 
 /// One more entry than this would make a segment longer than 4 MiB.
@@ -64,12 +65,15 @@ fn small_entry(index: u64) -> (u64, Vec<u8>) {
 }
 
 #[test]
-fn a_torn_tail_is_truncated() {
+fn a_torn_tail_is_truncated_sampled() {
     let dir = tempfile::tempdir().unwrap();
     let good = dir.path().join("good");
     let entries: Vec<_> = (0..3).map(small_entry).collect();
     let ends = write_killed_store(&good, &entries);
-    for torn in ends[2]..=ends[3] {
+    for torn in (ends[2]..ends[3])
+        .step_by(sample::count(5, 1))
+        .chain([ends[3]])
+    {
         for tail in ["zeros", "end", "garbage"] {
             let copy = changed_copy(&good, |path| {
                 modify_segment(path, 1, |data| match tail {
@@ -371,8 +375,8 @@ impl Model {
 }
 
 #[test]
-fn random_changes_match_a_simple_model() {
-    for seed in 0..repetitions("LOG_SEEDS", 6) {
+fn random_changes_match_a_simple_model_sampled() {
+    for seed in 0..repetitions("LOG_SEEDS", sample::count(2, 6)) {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = Random(seed);
         let mut model = Model::default();

@@ -9,6 +9,7 @@ use raftlookupd_storage::registry::db::{
     RecordedAttachment, StepResult,
 };
 use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_test_kit::sample;
 // For the fixture, which finds them next to itself in the crate.
 use raftlookupd_storage::registry::{db, event, values};
 
@@ -548,9 +549,11 @@ fn a_crash_loop_does_not_keep_stopped_nsqds() {
 }
 
 #[test]
-fn incarnation_starts_are_bounded() {
+fn incarnation_starts_are_bounded_sampled() {
     let mut fixture = Fixture::new();
     for incarnation in 0..400 {
+        // Checking a restart is slow, and matters most around the bound.
+        fixture.checks_restarts = sample::count((254..260).contains(&incarnation), true);
         fixture.attach(1, &format!("h{incarnation}"));
         fixture.now += 1_000;
         fixture.restart(1);

@@ -11,6 +11,7 @@ use raftlookupd_storage::registry::db::{
     HistoryFilter, ProposalApplier, QueryContext, RegistrationDb, SharedRegistrationKey,
 };
 use raftlookupd_storage::registry::values::{ProducerId, is_ephemeral};
+use raftlookupd_test_kit::sample;
 
 use crate::model::{CHANNELS, CONTEXT, HOSTS, Model, Name, Step, TOPICS, steps};
 use crate::registration_db::fixture::{self, Fixture, assert_reloads, leader_proposal, producer};
@@ -212,29 +213,6 @@ fn assert_expiry(db: &RegistrationDb, topic: &str, context: QueryContext) {
 }
 
 proptest! {
-    #[test]
-    fn watchers_are_woken_by_every_change(
-        steps in steps(),
-        tombstones in proptest::collection::vec((0..3usize, 0..3usize), 80),
-    ) {
-        let mut model = Model::default();
-        let mut db = RegistrationDb::new();
-        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
-            // Short, so that members return after their attachments were hidden.
-            let context = QueryContext { now: at * 1_000, away_timeout_ms: 2_000, ..CONTEXT };
-            if let Some(proposal) = model.step(step) {
-                apply_watched(&mut db, &proposal, context);
-            }
-            if at % 4 == 0 {
-                // Some clocks are wrong.
-                let at = context.now + [0, 0, 60_000][host];
-                apply_watched(&mut db, &tombstone(topic, host, at), context);
-            }
-            for topic in TOPICS {
-                assert_expiry(&db, topic, context);
-            }
-        }
-    }
 
     #[test]
     fn the_registry_lists_what_the_model_lists(steps in steps()) {
@@ -287,22 +265,6 @@ proptest! {
     }
 
     #[test]
-    fn explanations_agree_with_lookups(
-        steps in steps(),
-        tombstones in proptest::collection::vec((0..3usize, 0..3usize), 80),
-    ) {
-        let mut model = Model::default();
-        let mut db = registry();
-        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
-            apply(&mut model, &mut db, step);
-            if at % 4 == 0 {
-                db.apply(&tombstone(topic, host, at * 1_000)).unwrap();
-            }
-            assert_explained(&db);
-        }
-    }
-
-    #[test]
     fn exactly_the_expired_items_are_found(steps in steps()) {
         let mut model = Model::default();
         let mut db = registry();
@@ -316,9 +278,13 @@ proptest! {
             prop_assert_eq!(BTreeSet::from_iter(names), model.expirable_names());
         }
     }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / sample::count(8, 1)))]
 
     #[test]
-    fn repeated_and_late_batches_change_nothing(
+    fn repeated_and_late_batches_change_nothing_sampled(
         steps in steps(),
         repeats in proptest::collection::vec((any::<prop::sample::Index>(), 1..4usize), 0..40),
     ) {
@@ -350,5 +316,45 @@ proptest! {
         }
         prop_assert_eq!(once.state_hash(), again.state_hash());
         assert_equals(&model, &again);
+    }
+
+    #[test]
+    fn explanations_agree_with_lookups_sampled(
+        steps in steps(),
+        tombstones in proptest::collection::vec((0..3usize, 0..3usize), 80),
+    ) {
+        let mut model = Model::default();
+        let mut db = registry();
+        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
+            apply(&mut model, &mut db, step);
+            if at % 4 == 0 {
+                db.apply(&tombstone(topic, host, at * 1_000)).unwrap();
+            }
+            assert_explained(&db);
+        }
+    }
+
+    #[test]
+    fn watchers_are_woken_by_every_change_sampled(
+        steps in steps(),
+        tombstones in proptest::collection::vec((0..3usize, 0..3usize), 80),
+    ) {
+        let mut model = Model::default();
+        let mut db = RegistrationDb::new();
+        for (at, (step, (topic, host))) in (0..).zip(steps.into_iter().zip(tombstones)) {
+            // Short, so that members return after their attachments were hidden.
+            let context = QueryContext { now: at * 1_000, away_timeout_ms: 2_000, ..CONTEXT };
+            if let Some(proposal) = model.step(step) {
+                apply_watched(&mut db, &proposal, context);
+            }
+            if at % 4 == 0 {
+                // Some clocks are wrong.
+                let at = context.now + [0, 0, 60_000][host];
+                apply_watched(&mut db, &tombstone(topic, host, at), context);
+            }
+            for topic in TOPICS {
+                assert_expiry(&db, topic, context);
+            }
+        }
     }
 }

@@ -52,6 +52,7 @@ use std::time::Instant;
 
 use actions::{Conditions, TimedAction, generate_actions, generate_racing_deletions};
 use raftlookupd::config::NsqdAck;
+use raftlookupd_test_kit::sample;
 use raftlookupd_test_kit::seeds;
 use world::Violation;
 
@@ -132,8 +133,8 @@ fn the_registry_matches_the_open_sessions() {
 }
 
 #[test]
-fn no_deletion_overtakes_a_register_that_was_answered_on_receipt() {
-    for seed in 0..20 {
+fn no_deletion_overtakes_a_register_that_was_answered_on_receipt_sampled() {
+    for seed in 0..sample::count(5, 20) {
         let conditions = Conditions {
             nsqd_ack: NsqdAck::Receipt,
             ..Conditions::from_seed(seed)

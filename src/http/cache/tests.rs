@@ -9,6 +9,7 @@ use raftlookupd_raft::storage::registry::db::{
     OwnedProducer, PRODUCERS_PER_REVISION, QueryContext, RegistrationDb,
 };
 use raftlookupd_raft::storage::registry::values::{MemberId, PeerInfo, ProducerId};
+use raftlookupd_test_kit::sample;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -239,12 +240,13 @@ fn lookup(topic: &str) -> Listing {
 }
 
 #[tokio::test]
-async fn a_cached_response_equals_a_fresh_one() {
+async fn a_cached_response_equals_a_fresh_one_sampled() {
     let mut listings = vec![Listing::Topics, Listing::Nodes, Listing::Debug];
     listings.extend(TOPICS.map(lookup));
     listings.extend(TOPICS.map(|topic| Listing::Channels(topic.into())));
     let (mut hits, mut hits_with_pending) = (0, 0);
-    for seed in 0..20 {
+    let seeds = sample::count(5, 20);
+    for seed in 0..seeds as u64 {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut registry = TestRegistry::default();
         let mut pending = SharedPending::default();
@@ -270,7 +272,10 @@ async fn a_cached_response_equals_a_fresh_one() {
             }
         }
     }
-    assert!(hits > 5_000 && hits_with_pending > 2_000, "{hits} hits");
+    assert!(
+        hits > 250 * seeds && hits_with_pending > 100 * seeds,
+        "{hits} hits"
+    );
 }
 
 /// Producers that no random event changes separate the others, so that each of those has a page of its own.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_test_kit::sample;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -327,8 +328,8 @@ fn responses_do_not_depend_on_the_page_size() {
 
 /// A response must be well-formed, and must not contain anything that was never true.
 #[test]
-fn responses_stay_valid_if_the_registry_changes_between_pages() {
-    for seed in 0..60 {
+fn responses_stay_valid_if_the_registry_changes_between_pages_sampled() {
+    for seed in 0..sample::count(15, 60) {
         let assert_was_listed = |source: &ChangingSource, topic: &str, nsqd: &Producer| {
             let pair = (topic.to_string(), nsqd.broadcast_address.clone());
             let ever_listed = source.ever_listed.borrow();

@@ -326,6 +326,7 @@ mod tests {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
 
+    use raftlookupd_test_kit::sample;
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
@@ -436,8 +437,8 @@ mod tests {
 
     /// Topics that change, disappear and return, some of them large, with restarts in between.
     #[test]
-    fn the_last_value_of_each_topic_is_kept_and_garbage_is_bounded() {
-        for seed in 0..5 {
+    fn the_last_value_of_each_topic_is_kept_and_garbage_is_bounded_sampled() {
+        for seed in 0..sample::count(2, 5) {
             let mut rng = SmallRng::seed_from_u64(seed);
             let (mut index, rows) = (TopicIndex::default(), Rows::default());
             let mut expected = Contents::new();

@@ -6,6 +6,7 @@ pub mod copy;
 pub mod golden;
 pub mod nsqd;
 pub mod random;
+pub mod sample;
 pub mod seeds;
 pub mod skip;
 pub mod small_disk;

@@ -9,14 +9,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 use raftlookupd_test_kit::seeds;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::{http, mock_http};
-
-const SEEDS: u64 = 72;
 
 /// The seeds mostly wait for timeouts, and for 15 seconds if the quorum is lost.
 const THREADS: usize = 12;
@@ -67,8 +66,12 @@ struct Scenario {
 }
 
 #[test]
-fn commands_never_take_unknown_for_none() {
-    seeds::run_in_parallel(seeds::from_environment(SEEDS), THREADS, run_seed);
+fn commands_never_take_unknown_for_none_sampled() {
+    seeds::run_in_parallel(
+        seeds::from_environment(sample::count(16, 72)),
+        THREADS,
+        run_seed,
+    );
 }
 
 fn run_seed(seed: u64) {

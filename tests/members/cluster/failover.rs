@@ -4,15 +4,18 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use raftlookupd_test_kit::sample;
+
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::{http, wait_until};
 
 #[test]
-fn the_registry_survives_the_death_of_all_members() {
+fn the_registry_survives_the_death_of_all_members_sampled() {
+    let topics = sample::count(10, 50);
     let mut cluster = Cluster::start(3, &[]);
     let mut nsqd = cluster.members[1].connect_nsqd("h1");
-    for number in 0..50 {
+    for number in 0..topics {
         nsqd.register_with_retry(&format!("t{number}"), "billing");
     }
     cluster.kill_all();
@@ -20,7 +23,7 @@ fn the_registry_survives_the_death_of_all_members() {
     for member in &cluster.members {
         member.wait_ready();
         // No nsqd has reconnected.
-        for number in 0..50 {
+        for number in 0..topics {
             assert_eq!(member.lookup(&format!("t{number}")).unwrap(), ["h1"]);
         }
         let channels = member.get("/channels?topic=t7").unwrap();

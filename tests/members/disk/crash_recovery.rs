@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use raftlookupd_test_kit::sample;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -24,7 +25,7 @@ const MAX_LOAD_DURATION: Duration = Duration::from_millis(300);
 const MAX_KEPT_TOPICS: usize = 8 * WRITER_COUNT;
 
 fn kill_count() -> usize {
-    std::env::var("KILLS").map_or(20, |kills| kills.parse().unwrap())
+    std::env::var("KILLS").map_or(sample::count(6, 20), |kills| kills.parse().unwrap())
 }
 
 /// A member that takes snapshots often, with the channels that each topic must have.
@@ -117,7 +118,7 @@ fn register_until_killed(port: u16, topic: &str) -> usize {
 }
 
 #[test]
-fn a_member_that_is_killed_while_it_starts_loses_nothing() {
+fn a_member_that_is_killed_while_it_starts_loses_nothing_sampled() {
     let mut victim = Victim::new(1);
     let mut start_duration = Duration::ZERO;
     for kill in 0..kill_count() {
@@ -132,7 +133,7 @@ fn a_member_that_is_killed_while_it_starts_loses_nothing() {
 }
 
 #[test]
-fn a_member_that_is_killed_while_it_writes_loses_nothing() {
+fn a_member_that_is_killed_while_it_writes_loses_nothing_sampled() {
     let mut victim = Victim::new(2);
     for kill in 0..kill_count() {
         victim.start();

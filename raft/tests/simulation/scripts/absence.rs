@@ -5,6 +5,7 @@ use raftlookupd_raft::{MembershipChange, NodeHandle};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::QueryContext;
 use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
+use raftlookupd_test_kit::sample;
 
 use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND, name};
@@ -202,15 +203,15 @@ fn a_member_whose_disk_is_full_keeps_no_stopped_nsqd_listed() {
 
 /// Such a leader keeps sending heartbeats for some seconds, and no other member observes its disk.
 #[test]
-fn a_leader_that_cannot_store_entries_keeps_no_stopped_nsqd_listed() {
+fn a_leader_that_cannot_store_entries_keeps_no_stopped_nsqd_listed_sampled() {
     let faults: [fn(&mut World, HostId); 2] = [
         |world, leader| world.slow_disk(leader, 1000 * SECOND),
         |world, leader| world.fill_disk(leader, Space::Full),
     ];
-    for (fault, stop_delay) in faults
+    let variants = faults
         .into_iter()
-        .flat_map(|fault| [0, 350, 1_500].map(|delay| (fault, delay)))
-    {
+        .flat_map(|fault| [0, 350, 1_500].map(|delay| (fault, delay)));
+    for (fault, stop_delay) in sample::variants(variants, &[0, 5]) {
         play_idle(|world, leader, [witness, _]| {
             for host in [leader, witness] {
                 world.register_nsqds(host, &["left-earlier", "lives", "stops"]);
@@ -332,16 +333,19 @@ enum Succession {
 
 /// Plays an outage in which an nsqd stops. `fault` takes one follower away, and the other one is down. The first of them
 /// returns, and whoever leads then restarts or is replaced, before or after it could record any absence.
-fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, HostId)) {
+fn require_unlisting_after_brief_leadership(
+    first_tier: &[usize],
+    fault: impl Fn(&mut World, HostId, HostId),
+) {
     let successions = [
         Succession::Transfer,
         Succession::Restart,
         Succession::AllReturn,
     ];
-    for (leadership, succession) in [0, 2 * SECOND, 6 * SECOND]
+    let variants = [0, 2 * SECOND, 6 * SECOND]
         .into_iter()
-        .flat_map(|time| successions.map(|succession| (time, succession)))
-    {
+        .flat_map(|time| successions.map(|succession| (time, succession)));
+    for (leadership, succession) in sample::variants(variants, first_tier) {
         play_idle(|world, witness, [returning, down]| {
             for host in [witness, down] {
                 world.register_nsqds(host, &["left-one", "stops"]);
@@ -399,13 +403,13 @@ fn require_unlisting_after_brief_leadership(fault: impl Fn(&mut World, HostId, H
 }
 
 #[test]
-fn a_brief_leadership_after_a_restart_keeps_no_stopped_nsqd_listed() {
-    require_unlisting_after_brief_leadership(|world, follower, _| world.crash(follower));
+fn a_brief_leadership_after_a_restart_keeps_no_stopped_nsqd_listed_sampled() {
+    require_unlisting_after_brief_leadership(&[1, 5], |world, follower, _| world.crash(follower));
 }
 
 #[test]
-fn a_brief_leadership_after_a_partition_keeps_no_stopped_nsqd_listed() {
-    require_unlisting_after_brief_leadership(|world, follower, leader| {
+fn a_brief_leadership_after_a_partition_keeps_no_stopped_nsqd_listed_sampled() {
+    require_unlisting_after_brief_leadership(&[0, 7], |world, follower, leader| {
         world.break_link_both_ways(follower, leader, LinkFault::Cut);
     });
 }

@@ -1,6 +1,7 @@
 //! Tests when names without producers are removed, with examples and with a model under random events.
 
 use proptest::prelude::*;
+use raftlookupd_test_kit::sample;
 
 use super::*;
 use crate::registry::event::Event;
@@ -381,8 +382,10 @@ impl Fixture {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / sample::count(8, 1)))]
+
     #[test]
-    fn the_registry_keeps_what_the_model_keeps(steps in steps()) {
+    fn the_registry_keeps_what_the_model_keeps_sampled(steps in steps()) {
         let (mut model, mut fixture) = (Model::default(), connected());
         for step in steps {
             model.step(step);

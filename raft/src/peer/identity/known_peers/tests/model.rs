@@ -15,6 +15,7 @@ mod forks;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory};
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -545,14 +546,15 @@ fn count_failing_seeds(flaw: Flaw, limit: usize) -> usize {
 }
 
 #[test]
-fn no_acknowledged_write_is_lost() {
-    let acknowledged: usize = (1..=SEEDS)
+fn no_acknowledged_write_is_lost_sampled() {
+    let (seeds, min_writes) = sample::count((SEEDS / 5, 2_000), (SEEDS, 10_000));
+    let acknowledged: usize = (1..=seeds)
         .map(|seed| {
             std::panic::catch_unwind(move || run(seed, Flaw::None))
                 .unwrap_or_else(|_| panic!("seed {seed}"))
         })
         .sum();
-    assert!(acknowledged > 10_000, "{acknowledged}");
+    assert!(acknowledged > min_writes, "{acknowledged}");
 }
 
 #[test]
