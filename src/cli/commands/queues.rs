@@ -106,7 +106,7 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
         return Err(CliError::new(FailureKind::NotFound, reason));
     }
     queues.retain(|queue| command.nsqd.is_none() || queue.topic_nsqds > 0);
-    arrange(&mut queues);
+    arrange(&mut queues, command.nsqd.is_some());
     let result = json!({
         "complete": is_complete,
         "messages": knowledge.messages,
@@ -126,6 +126,9 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     print_result(command.client_args.output, &result, &text)?;
     if let Some(warning) = publishers.and_then(describe_publishers) {
         print_note(&escape(&format!("warning: {warning}")));
+    }
+    if let Some(error) = &survey.registry.gaps_error {
+        print_note(&format!("warning: {error}"));
     }
     if !knowledge.uncounted.is_empty() {
         let nsqds = join_some(&knowledge.uncounted, knowledge.uncounted.len());
@@ -178,7 +181,7 @@ fn describe_publishers(publishers: Result<Vec<String>, NsqdError>) -> Option<Str
 }
 
 /// Leaves out the topics whose channels say everything, and sorts the queues.
-fn arrange(queues: &mut Vec<Queue<'_>>) {
+fn arrange(queues: &mut Vec<Queue<'_>>, is_one_nsqd: bool) {
     let with_channels: BTreeSet<&str> = queues
         .iter()
         .filter_map(|queue| queue.channel.and(Some(queue.topic)))
@@ -193,8 +196,9 @@ fn arrange(queues: &mut Vec<Queue<'_>>) {
         (
             !queue.gets_no_messages(),
             !queue.has(QueueProblem::Missing),
-            !queue.misses_messages(),
-            queue.problems.is_empty() && describe_delivery(queue).is_none(),
+            // One nsqd is looked at for the messages that it still holds, and not for the channels that it lacks.
+            is_one_nsqd || describe_delivery(queue).is_none(),
+            queue.problems.is_empty(),
             Reverse(queue.messages),
         )
     });

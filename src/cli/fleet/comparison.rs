@@ -44,6 +44,8 @@ pub(crate) struct Registry {
     pub(super) has_withheld_topics: bool,
     /// Why parts of the registry are missing here, or may be out of date.
     pub(crate) errors: Vec<CliError>,
+    /// Why the gaps are missing. They only add findings, so the others hold without them.
+    pub(crate) gaps_error: Option<CliError>,
 }
 
 /// What the registry knows about one nsqd.
@@ -160,7 +162,7 @@ impl<'a> Queue<'a> {
     }
 
     /// Whether an nsqd is known to keep messages from this channel.
-    pub(crate) fn misses_messages(&self) -> bool {
+    pub(super) fn misses_messages(&self) -> bool {
         self.gets_no_messages() || self.delivery == Some(Delivery::Incomplete)
     }
 
@@ -211,8 +213,13 @@ pub(super) fn compare<'a>(
     for (nsqd, stats) in reports {
         let is_in_repair = registry.withheld_topics(nsqd, stats).next().is_some();
         for topic in &stats.topics {
-            // Even its listed topics may be paused right now, or so newly listed that they have no consumers.
-            if is_in_repair && registry.may_withhold(&topic.name) {
+            // A topic is listed with its first channel, and stays paused until it has the others.
+            let is_unfinished = || {
+                topic.paused
+                    || topic.channels.is_empty()
+                    || registry.is_topic_unlisted(nsqd, &topic.name)
+            };
+            if is_in_repair && registry.may_withhold(&topic.name) && is_unfinished() {
                 count_topic_in_repair(nsqd, topic, &mut queues);
             } else {
                 compare_topic(registry, nsqd, topic, &mut queues);

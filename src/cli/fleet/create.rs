@@ -96,7 +96,7 @@ impl Creation<'_> {
                 continue;
             }
             // An earlier round may be long ago, so the channels are read anew.
-            let listed = &self
+            let listed: &ListedChannels<'_> = &self
                 .wanted
                 .keys()
                 .map(|topic| (topic.as_str(), OnceCell::new()))
@@ -117,6 +117,9 @@ impl Creation<'_> {
                     Err(error) => Some(error.to_string()),
                 };
                 outcome.record(address, created, failure);
+            }
+            if let Some(error) = listed.values().find_map(|read| read.get()?.as_ref().err()) {
+                return Err(error.clone());
             }
         }
         self.warn_of_remaining_problems(survey).await;

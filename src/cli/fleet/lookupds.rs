@@ -52,19 +52,30 @@ impl LookupdClassifier {
         client: &NsqdClient,
         nsqd: &Producer,
     ) -> Result<Vec<LookupdEntry>, NsqdError> {
+        Ok(self
+            .classify(client.lookupds().await?, client.is_local(nsqd))
+            .await)
+    }
+
+    /// `is_local` says whether the nsqd with this list runs on this machine.
+    pub(crate) async fn classify(
+        &self,
+        addresses: Vec<String>,
+        is_local: bool,
+    ) -> Vec<LookupdEntry> {
         let mut entries = Vec::new();
-        for address in client.lookupds().await? {
+        for address in addresses {
             let resolved = resolve_lookupd(&address).await;
             let has_host = split_host_port(&address)
                 .is_ok_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
             let is_unresolved = has_host && resolved.as_ref().is_none_or(Vec::is_empty);
             let target = match resolved {
-                Some(resolved) => entry_target(&resolved, &self.addresses, client.is_local(nsqd)),
+                Some(resolved) => entry_target(&resolved, &self.addresses, is_local),
                 None => EntryTarget::Uncertain,
             };
             entries.push(classify_entry(address, target, is_unresolved, &self.members).await);
         }
-        Ok(entries)
+        entries
     }
 }
 

@@ -37,7 +37,9 @@ impl Fleet<'_> {
         let read = self.read_declarations(&mut registry).await;
         record_error(&mut registry, "the declared names", read);
         let read = self.read_gaps(&mut registry, scope.topic).await;
-        record_error(&mut registry, "the gaps", read);
+        registry.gaps_error = read
+            .err()
+            .map(|error| error.context("cannot check the gaps"));
         let read = self.read_hidden_nsqds(&mut registry, scope).await;
         record_error(&mut registry, "the topics of hidden nsqds", read);
         Ok(registry)
@@ -60,10 +62,13 @@ impl Fleet<'_> {
         } else {
             Ok(false)
         };
-        let read = self
-            .read_registry(scope)
-            .await
-            .map(|newer| *registry = newer);
+        let read = self.read_registry(scope).await.map(|newer| {
+            let gaps_error = registry.gaps_error.take().or(newer.gaps_error);
+            *registry = Registry {
+                gaps_error,
+                ..newer
+            };
+        });
         record_error(registry, "the registry a second time", read);
         let read = has_withheld_topics.map(|found| registry.has_withheld_topics = found);
         record_error(registry, "the state of repairs", read);

@@ -99,10 +99,21 @@ impl FleetSurvey {
     }
 
     /// The nsqds that have failed, and those that have registered too late to be asked.
-    fn unseen_nsqds(&self) -> BTreeSet<&String> {
+    pub(crate) fn unseen_nsqds(&self) -> BTreeSet<&String> {
         let registered = self.registry.nsqds.keys();
         let unasked = registered.filter(|nsqd| !self.reports.contains_key(*nsqd));
         unasked.chain(self.failures.keys()).collect()
+    }
+
+    /// Whether the whole registry was read, and every nsqd has reported.
+    pub(crate) fn has_seen_everything(&self) -> bool {
+        self.knows_all_nsqds()
+            && self.registry.gaps_error.is_none()
+            && self.unseen_nsqds().is_empty()
+    }
+
+    fn knows_all_nsqds(&self) -> bool {
+        !self.is_partial && self.registry.errors.is_empty()
     }
 
     fn is_fully_seen(&self, topic: &Queue<'_>, unseen: &BTreeSet<&String>) -> bool {
@@ -110,7 +121,7 @@ impl FleetSurvey {
         let may_have_topic = |nsqd: &&String| {
             topic.has(QueueProblem::Unlisted) || self.registry.may_concern(nsqd, Some(topic.topic))
         };
-        !self.is_partial && self.registry.errors.is_empty() && !unseen.iter().any(may_have_topic)
+        self.knows_all_nsqds() && !unseen.iter().any(may_have_topic)
     }
 
     /// The nsqds that have reported a topic without this channel.

@@ -200,6 +200,10 @@ fn a_channel_on_none_of_its_topics_nsqds_is_first_said_to_get_no_messages() {
         .expect_stdout(1, "orders/billing: gets no messages")
         .expect_stdout(1, "orders/shipping: gets no messages")
         .stdout;
+    // But no deletion is offered while it could have the topic unregistered.
+    assert!(!text.contains("channel delete"), "{text}");
+    other.intercept(|_, _| None);
+    let text = member.cli("doctor").stdout;
     let advice = text.lines().find(|line| line.contains("channel delete"));
     let (before_deletion, _) = advice.unwrap().split_once("channel delete").unwrap();
     assert_contains(before_deletion, "apply FILE --on-nsqds");

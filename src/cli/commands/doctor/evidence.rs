@@ -1,6 +1,9 @@
 //! Holds what `raftlookupd doctor` has learned about the members and the nsqds. PURE.
 
 use std::collections::BTreeSet;
+use std::mem::Discriminant;
+
+use raftlookupd_raft::health::Problem;
 
 use crate::api::{Producer, RegisteredNsqd, RepairStatus};
 use crate::cli::fleet::lookupds::LookupdEntry;
@@ -31,6 +34,20 @@ pub(super) struct SkippedCheck {
 }
 
 impl Evidence {
+    /// Records that a check could not run.
+    pub(super) fn skip(
+        &mut self,
+        about: impl ToString,
+        subject: &'static str,
+        reason: impl ToString,
+    ) {
+        self.skipped_checks.push(SkippedCheck {
+            about: about.to_string(),
+            subject,
+            reason: reason.to_string(),
+        });
+    }
+
     /// The reports of the members that have responded.
     pub(super) fn reports(&self) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().flat_map(|member| &member.report)
@@ -131,6 +148,8 @@ pub(super) struct MemberReport {
     pub(super) state_hash: String,
     pub(super) has_quorum: bool,
     pub(super) problems: Vec<String>,
+    /// The type of each problem. Their sentences differ between members, because they contain times and sizes.
+    pub(super) problem_types: Vec<Discriminant<Problem>>,
     /// Differences between the security settings of the members.
     pub(super) warnings: Vec<String>,
     /// What may become a problem later, and does not change the exit status.
@@ -147,6 +166,14 @@ pub(super) struct MemberReport {
 }
 
 impl MemberReport {
+    /// Members with a quorum have their facts from the same leader, so problems of the same types are the same problems.
+    pub(super) fn shares_view_with(&self, other: &MemberReport) -> bool {
+        self.cluster_id == other.cluster_id
+            && self.has_quorum
+            && other.has_quorum
+            && self.problem_types == other.problem_types
+    }
+
     pub(super) fn announces_loopback(&self) -> bool {
         has_loopback_host(&self.http_address)
     }

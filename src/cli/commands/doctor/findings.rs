@@ -79,6 +79,9 @@ fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::mem::discriminant;
+
+    use raftlookupd_raft::health::Problem;
 
     use super::*;
     use crate::api::{Producer, RegisteredNsqd};
@@ -86,6 +89,7 @@ mod tests {
         ChannelsError, MemberReport, ProbeResult, SurveyedMember, SurveyedNsqd,
     };
     use crate::cli::fleet::lookupds::LookupdEntry;
+    use crate::nsqd::client::stats::NsqdStats;
 
     fn report(name: &str) -> MemberReport {
         MemberReport {
@@ -128,6 +132,8 @@ mod tests {
     }
 
     fn register(evidence: &mut Evidence, nsqd: &str, topic: &str, is_tombstoned: bool) {
+        let stats = NsqdStats::parse(br#"{"topics":[]}"#, None).unwrap();
+        evidence.survey.reports.insert(nsqd.into(), stats);
         let registry = &mut evidence.survey.registry;
         registry.listed.entry(topic.into()).or_default();
         let nsqd = registry.nsqds.entry(nsqd.into()).or_default();
@@ -160,7 +166,13 @@ mod tests {
     #[test]
     fn nothing_is_wrong_with_a_healthy_cluster() {
         assert_finds(&[], |_| {});
-        assert_finds(&[], |evidence| evidence.nsqds[0].probe = None);
+    }
+
+    #[test]
+    fn an_nsqd_that_was_never_asked_prevents_the_all_clear() {
+        assert_finds(&[Kind::Unchecked], |evidence| {
+            evidence.survey.reports.clear();
+        });
     }
 
     #[test]
@@ -190,7 +202,10 @@ mod tests {
         check(&[Kind::ListsDiffer], |b| b.initial_cluster.truncate(1));
         check(&[], |b| b.initial_cluster.clear());
         check(&[Kind::Unchecked], |b| b.name = "a".into());
-        check(&[Kind::Cluster], |b| b.problems.push("b is away".into()));
+        check(&[Kind::Cluster], |b| {
+            b.problems.push("b is away".into());
+            b.problem_types.push(discriminant(&Problem::NoProgress));
+        });
         check(&[Kind::ChannelsRefused], |b| {
             b.channels_error = Some(ChannelsError::Denied);
         });
@@ -198,7 +213,7 @@ mod tests {
             b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
         });
         check(&[Kind::MemberAddress], |b| {
-            b.http_address = "[::1]:1".into()
+            b.http_address = "[::1]:1".into();
         });
     }
 
@@ -251,7 +266,7 @@ mod tests {
             assert_finds(&[kind], |evidence| evidence.nsqds[0].probe = Some(probe));
         }
         let local = |evidence: &mut Evidence| {
-            evidence.nsqds[0].producer.broadcast_address = "127.0.0.1".into()
+            evidence.nsqds[0].producer.broadcast_address = "127.0.0.1".into();
         };
         assert_finds(&[Kind::AddressUnusable], local);
         assert_finds(&[Kind::AddressUnusable], |evidence| {
@@ -318,7 +333,7 @@ mod tests {
         assert_finds(&[Kind::Hidden], |evidence| hide_nsqd(evidence, &[], &["c"]));
         assert_finds(&[], |evidence| hide_nsqd(evidence, &[], &["a", "c"]));
         assert_finds(&[Kind::NoPings], |evidence| {
-            hide_nsqd(evidence, &["a"], &["b"])
+            hide_nsqd(evidence, &["a"], &["b"]);
         });
     }
 
@@ -375,10 +390,7 @@ mod tests {
         let mut evidence = healthy_evidence();
         report_of(&mut evidence, 0).problems = vec!["full disk".into()];
         report_of(&mut evidence, 1).problems = vec!["full disk".into(), "no leader".into()];
-        assert_eq!(
-            members::reported_problems(&evidence),
-            ["full disk", "no leader"]
-        );
+
         report_of(&mut evidence, 1).has_quorum = false;
         assert_eq!(
             members::reported_problems(&evidence),

@@ -1,24 +1,38 @@
 //! Adds the checks of `raftlookupd doctor` to the survey's first visit to each nsqd.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::timeout;
 
 use super::evidence::ProbeResult;
 use crate::api::{Producer, RegisteredNsqd};
 use crate::cli::fleet::lookupds::{LookupdClassifier, LookupdEntry};
 use crate::cli::fleet::survey::{FleetSurvey, Scope};
-use crate::cli::fleet::{Fleet, require_session};
+use crate::cli::fleet::{Fleet, require_session, visit_each};
 use crate::error::CliError;
 use crate::http_client::dial::resolve;
 use crate::nsqd::client::{
     NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
 };
 
+/// Timeout for one look at all nsqds.
+pub(super) const VISITS_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// What a visit has found, apart from the queues.
 pub(super) struct Probe {
     pub(super) result: ProbeResult,
     /// Empty if the nsqd's HTTP port cannot be reached, which the survey reports.
-    pub(super) lookupds: Result<Vec<LookupdEntry>, String>,
+    pub(super) lookupds: Result<LookupdList, NsqdError>,
+}
+
+/// An nsqd's lookupds.
+#[derive(Default, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LookupdList {
+    addresses: Vec<String>,
+    /// Whether the nsqd runs on this machine, where the addresses then mean the same.
+    is_local: bool,
 }
 
 /// Takes the survey, and probes the nsqds that consumers would dial. The probes are by address.
@@ -26,7 +40,6 @@ pub(super) async fn survey_and_probe(
     fleet: &Fleet<'_>,
     scope: &Scope<'_>,
 ) -> Result<(FleetSurvey, BTreeMap<String, Probe>), CliError> {
-    let classifier = lookupd_classifier(fleet).await;
     let probes = RefCell::new(BTreeMap::new());
     let connect = async |nsqd: &RegisteredNsqd, may_have_topic: bool| {
         if nsqd.hidden || !may_have_topic {
@@ -34,13 +47,12 @@ pub(super) async fn survey_and_probe(
         }
         let (dialled, client) = tokio::join!(dial_tcp_port(&nsqd.producer), fleet.connect(nsqd));
         let result = dialled.err().unwrap_or_else(|| classify_http(&client));
-        let lookupds = match (&client, &classifier) {
-            (Err(_), _) => Ok(Vec::new()),
-            (Ok(_), Err(reason)) => Err(reason.clone()),
-            (Ok(client), Ok(classifier)) => {
-                let entries = classifier.entries(client, &nsqd.producer).await;
-                entries.map_err(|error| error.to_string())
-            }
+        let lookupds = match &client {
+            Ok(client) => client.lookupds().await.map(|addresses| LookupdList {
+                addresses,
+                is_local: client.is_local(&nsqd.producer),
+            }),
+            Err(_) => Ok(LookupdList::default()),
         };
         probes
             .borrow_mut()
@@ -50,6 +62,35 @@ pub(super) async fn survey_and_probe(
     };
     let survey = fleet.survey_with(scope, connect).await?;
     Ok((survey, probes.into_inner()))
+}
+
+/// Finds out where the lookupds of the probed nsqds lead. Most nsqds have the same list, and a dead entry takes seconds, so
+/// each list is checked once.
+pub(super) async fn classify_lookupds(
+    fleet: &Fleet<'_>,
+    probes: &BTreeMap<String, Probe>,
+) -> Result<BTreeMap<LookupdList, Vec<LookupdEntry>>, String> {
+    let lists = BTreeSet::from_iter(probes.values().flat_map(|probe| &probe.lookupds));
+    if lists.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let classifier = lookupd_classifier(fleet).await?;
+    let classify = async |list: &LookupdList| {
+        (
+            list.clone(),
+            classifier
+                .classify(list.addresses.clone(), list.is_local)
+                .await,
+        )
+    };
+    let classified = timeout(
+        VISITS_TIMEOUT,
+        visit_each("checking lookupds", lists, classify),
+    )
+    .await;
+    classified
+        .map(BTreeMap::from_iter)
+        .map_err(|_| format!("that takes more than {VISITS_TIMEOUT:?}"))
 }
 
 /// Fails unless all members' addresses are known, or a member that is down would pass for a former one.

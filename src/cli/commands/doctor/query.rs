@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::evidence::{
-    ChannelsError, Evidence, MemberReport, SkippedCheck, SurveyedMember, SurveyedNsqd,
-};
-use super::probe::survey_and_probe;
+use super::evidence::{ChannelsError, Evidence, MemberReport, SurveyedMember, SurveyedNsqd};
+use super::probe::{VISITS_TIMEOUT, classify_lookupds, survey_and_probe};
 use crate::api::{ClusterHealth, ClusterStatus, RegisteredNsqd};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
@@ -22,9 +20,6 @@ use crate::nsqd::client::{STEP_TIMEOUT, try_addresses};
 
 /// The same timeout as nsqd's for its request for channels.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Timeout for one look at all nsqds.
-const VISITS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fails if no endpoint responds, or if none can list the topics and nsqds.
 pub(super) async fn collect_evidence(
@@ -47,8 +42,8 @@ pub(super) async fn collect_evidence(
     );
     let scope = Scope {
         nsqds: &registered,
-        // A member that cannot commit is the only one that knows of its new nsqds.
-        is_partial: !evidence.skipped_checks.is_empty() || !evidence.unreached_members().is_empty(),
+        // Some member's list of nsqds is missing.
+        is_partial: !evidence.skipped_checks.is_empty(),
         topic,
         needs_quorum: true,
         timeout: Some(VISITS_TIMEOUT),
@@ -61,6 +56,13 @@ pub(super) async fn collect_evidence(
         .await
         .map_err(|error| survey_error(&[error]))?;
 
+    let lookupds = classify_lookupds(&fleet, &probes)
+        .await
+        .unwrap_or_else(|reason| {
+            evidence.skip("cluster", "the nsqds' lookupds", reason);
+            BTreeMap::new()
+        });
+
     for (registered, mut nsqd) in registered.into_iter().zip(surveyed) {
         if !survey.registry.may_concern(&nsqd.address(), topic) {
             continue;
@@ -72,12 +74,8 @@ pub(super) async fn collect_evidence(
         if let Some((about, probe)) = probes.remove_entry(&nsqd.address()) {
             nsqd.probe = Some(probe.result);
             match probe.lookupds {
-                Ok(entries) => nsqd.lookupds = entries,
-                Err(reason) => evidence.skipped_checks.push(SkippedCheck {
-                    about,
-                    subject: "its lookupds",
-                    reason,
-                }),
+                Ok(list) => nsqd.lookupds = lookupds.get(&list).cloned().unwrap_or_default(),
+                Err(error) => evidence.skip(about, "its lookupds", error),
             }
         }
         evidence.nsqds.push(nsqd);
@@ -148,11 +146,7 @@ async fn list_nsqds(
         let listed = match client.all_nsqds_of(endpoint).await {
             Ok(listed) => listed.nsqds,
             Err(error) => {
-                evidence.skipped_checks.push(SkippedCheck {
-                    about: endpoint.to_string(),
-                    subject: "its nsqds",
-                    reason: error.reason,
-                });
+                evidence.skip(endpoint, "its nsqds", error);
                 continue;
             }
         };
@@ -240,6 +234,11 @@ async fn fetch_member_report(
             .map(|problem| view.correct(problem))
             .collect(),
         has_quorum: health.quorum,
+        problem_types: health
+            .typed_problems()
+            .iter()
+            .map(std::mem::discriminant)
+            .collect(),
         warnings: health.warnings,
         notices: health.notices,
         http_address,

@@ -137,35 +137,28 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Lists the problems of each view of the cluster, with the names of its members unless there is only one view. The
-/// members with a quorum share their leader's view, and every other member has its own.
+/// Lists the problems of each view of the cluster, with the names of its members unless all have the same view.
 pub(super) fn reported_problems(evidence: &Evidence) -> Vec<String> {
-    let mut views = BTreeMap::<_, Vec<&MemberReport>>::new();
+    let mut views: Vec<(&MemberReport, BTreeSet<&str>)> = Vec::new();
     for report in evidence.reports() {
-        let view = (
-            &report.cluster_id,
-            (!report.has_quorum).then_some(&report.name),
-        );
-        views.entry(view).or_default().push(report);
+        match views
+            .iter_mut()
+            .find(|(first, _)| first.shares_view_with(report))
+        {
+            Some((_, names)) => drop(names.insert(&report.name)),
+            None => views.push((report, [&*report.name].into())),
+        }
     }
     let mut problems = Vec::new();
-    for reports in views.values() {
+    for (report, names) in &views {
         let source = match views.len() {
             1 => String::new(),
-            _ => format!(
-                "according to {}: ",
-                join_truncated(reports.iter().map(|report| &report.name))
-            ),
+            _ => format!("according to {}: ", join_truncated(names)),
         };
-        // A new problem may not have reached all of them yet.
-        let fullest = reports
-            .iter()
-            .map(|report| &report.problems)
-            .max_by_key(|problems| problems.len());
         problems.extend(
-            fullest
-                .into_iter()
-                .flatten()
+            report
+                .problems
+                .iter()
                 .map(|problem| format!("{source}{problem}")),
         );
     }

@@ -109,8 +109,8 @@ fn check_address(nsqd: &SurveyedNsqd, is_single_machine: bool, findings: &mut Ve
                 "accepts connections, but its HTTP port {} does not respond: {reason}",
                 nsqd.producer.http_port
             );
-            let advice =
-                "nsqadmin and HTTP producers need that port; see --broadcast-http-port of nsqd.";
+            let advice = "nsqadmin and HTTP producers need that port. Check that the nsqd does not hang, that no \
+                 firewall blocks the port, and that its --broadcast-http-port is correct.";
             add(Kind::HttpUnreachable, problem, advice);
         }
         Some(ProbeResult::OtherNsqd(what)) => {

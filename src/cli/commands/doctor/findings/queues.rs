@@ -8,6 +8,7 @@ use super::Finding;
 use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd};
 use crate::cli::commands::doctor::kind::Kind;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
+use crate::cli::fleet::delivery::Delivery;
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;
 use crate::cli::fleet::survey::FleetSurvey;
@@ -28,10 +29,14 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     for (nsqd, stats) in &survey.reports {
         findings.extend(check_health(nsqd, stats));
     }
+    // An nsqd that was not seen may have messages or consumers for any name, whatever it has registered. A member that
+    // cannot commit is the only one that knows of its new nsqds.
+    let may_delete = survey.has_seen_everything() && evidence.unreached_members().is_empty();
     for queue in survey.queues() {
-        findings.extend(check_leftover_channel(&queue));
+        findings.extend(check_changing_channel(&queue));
+        findings.extend(check_leftover_channel(&queue, may_delete));
         findings.extend(check_incomplete_channel(&queue, survey));
-        check_queue(&queue, evidence.has_repairs(), findings);
+        check_queue(&queue, evidence.has_repairs(), may_delete, findings);
     }
     for (nsqd, gaps) in survey.unconfirmed_gaps() {
         findings.extend(check_unconfirmed_gaps(nsqd, gaps));
@@ -47,24 +52,32 @@ fn command(verb: &str, queue: &Queue<'_>) -> String {
     }
 }
 
-/// Adds the other remedy to some advice, unless an nsqd that was not seen may have messages or consumers for the queue.
-fn or_retire(advice: &str, queue: &Queue<'_>) -> String {
-    if !queue.is_topic_fully_seen {
-        return advice.into();
-    }
+fn retirement_advice(queue: &Queue<'_>) -> String {
     let withdraw = if queue.declared {
         "withdraw it with apply --prune, and "
     } else {
         ""
     };
     format!(
-        "{advice} If it is no longer needed, {withdraw}run {}.",
+        "If it is no longer needed, {withdraw}run {}.",
         command("delete", queue)
     )
 }
 
 /// Adds a finding for each problem of a queue. `has_repairs` says whether members repair channels.
-fn check_queue(queue: &Queue<'_>, has_repairs: bool, findings: &mut Vec<Finding>) {
+fn check_queue(
+    queue: &Queue<'_>,
+    has_repairs: bool,
+    may_delete: bool,
+    findings: &mut Vec<Finding>,
+) {
+    let or_retire = |advice: &str| {
+        if may_delete {
+            format!("{advice} {}", retirement_advice(queue))
+        } else {
+            advice.into()
+        }
+    };
     for (problem, nsqds) in &queue.problems {
         let nsqds = join_some(nsqds, nsqds.len());
         let weight = weigh(queue, *problem);
@@ -79,22 +92,22 @@ fn check_queue(queue: &Queue<'_>, has_repairs: bool, findings: &mut Vec<Finding>
                 format!(
                     "exists on {nsqds}, but is not registered, so new consumers do not find it there"
                 ),
-                or_retire(RECONNECT_ADVICE, queue),
+                or_retire(RECONNECT_ADVICE),
             ),
             (QueueProblem::Unlisted, Some(_)) => (
                 Kind::ChannelUnlisted,
                 format!("collects messages on {nsqds}, but is not registered"),
-                or_retire(RECONNECT_ADVICE, queue),
+                or_retire(RECONNECT_ADVICE),
             ),
             (QueueProblem::NoConsumer, _) => (
                 Kind::NoConsumer,
                 format!("has messages, but no consumer on {nsqds}"),
-                or_retire("Start its consumer, or wait until a running one polls and finds a new nsqd.", queue),
+                or_retire("Start its consumer, or wait until a running one polls and finds a new nsqd."),
             ),
             (QueueProblem::NoChannel, _) => (
                 Kind::NoChannel,
                 format!("has messages, but no channel on {nsqds}"),
-                or_retire("Create its channels with raftlookupd apply FILE --on-nsqds.", queue),
+                or_retire("Create its channels with raftlookupd apply FILE --on-nsqds."),
             ),
             (QueueProblem::NegativeDepth, _) => (
                 Kind::NegativeDepth,
@@ -129,19 +142,21 @@ fn weigh(queue: &Queue<'_>, problem: QueueProblem) -> u64 {
 }
 
 /// Returns a warning for an undeclared channel that only the registry has. A declared one is a gap.
-fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
+fn check_leftover_channel(queue: &Queue<'_>, may_delete: bool) -> Option<Finding> {
     let channel = queue
         .channel
         .filter(|_| queue.gets_no_messages() && !queue.declared)?;
     let problem =
         "gets no messages, because it is in the registry, but on none of its topic's nsqds";
     // A channel that its consumers still wait for looks exactly like one that was retired.
-    let advice = format!(
-        "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds. If it is no longer needed, run \
-         raftlookupd channel delete {} {}.",
-        shell_quote(queue.topic),
-        shell_quote(channel)
-    );
+    let mut advice =
+        "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds.".to_string();
+    if may_delete {
+        let [topic, channel] = [queue.topic, channel].map(shell_quote);
+        advice += &format!(
+            " If it is no longer needed, run raftlookupd channel delete {topic} {channel}."
+        );
+    }
     let name = format_name(queue.topic, Some(channel));
     Some(Finding::new(
         Kind::ChannelLeftover,
@@ -149,6 +164,22 @@ fn check_leftover_channel(queue: &Queue<'_>) -> Option<Finding> {
         problem.into(),
         &advice,
     ))
+}
+
+/// Returns a warning for a channel that an nsqd has lacked only at the second look.
+fn check_changing_channel(queue: &Queue<'_>) -> Option<Finding> {
+    (queue.delivery == Some(Delivery::Unknown) && queue.nsqds < queue.topic_nsqds).then(|| {
+        let (name, problem) = (
+            format_name(queue.topic, queue.channel),
+            "has changed during the check",
+        );
+        Finding::new(
+            Kind::Unchecked,
+            &name,
+            problem.into(),
+            "Run raftlookupd doctor again.",
+        )
+    })
 }
 
 /// Returns a warning for an undeclared channel that some nsqds lack. That can be intended, so it is no error.
@@ -255,7 +286,6 @@ fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::fleet::delivery::Delivery;
     use crate::cli::fleet::lookupds::LookupdEntry;
 
     #[test]
@@ -301,7 +331,7 @@ mod tests {
                 ..Queue::default()
             };
             let mut findings = Vec::new();
-            check_queue(&queue, false, &mut findings);
+            check_queue(&queue, false, false, &mut findings);
             findings[0].weight
         };
         let gap =

@@ -15,7 +15,13 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
         let problem = problem.lines().take(1).collect();
         findings.push(Finding::new(Kind::Unchecked, about, problem, ADVICE));
     };
-    for error in &evidence.survey.registry.errors {
+    let survey = &evidence.survey;
+    for error in survey
+        .registry
+        .errors
+        .iter()
+        .chain(&survey.registry.gaps_error)
+    {
         add("cluster", &error.reason);
     }
     // A failed probe is an error already.
@@ -25,7 +31,11 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
         .iter()
         .filter(|nsqd| nsqd.probe.as_ref().is_some_and(has_failed));
     let reported = BTreeSet::from_iter(failed.map(|nsqd| nsqd.address()));
-    for (nsqd, reason) in &evidence.survey.failures {
+    for nsqd in survey.unseen_nsqds() {
+        let reason = survey
+            .failures
+            .get(nsqd)
+            .map_or("it was not known when the check began", String::as_str);
         if !reported.contains(nsqd) {
             add(nsqd, &format!("cannot check its queues: {reason}"));
         }
