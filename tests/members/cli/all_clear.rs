@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 use raftlookupd_test_kit::seeds;
 use serde_json::{Value, json};
 
@@ -83,7 +84,14 @@ const FAULTS: [Fault; 16] = {
     ]
 };
 
-/// The first seeds have each fault in turn, and then two healthy sites.
+const SILENT_NSQD: [Fault; 4] = [
+    Fault::Hangs,
+    Fault::HangsAndIsHidden,
+    Fault::Unreachable,
+    Fault::StatsFail,
+];
+
+/// A round of seeds has each fault in turn, and then two healthy sites. In later rounds, more faults are added.
 const SEEDS_PER_ROUND: u64 = FAULTS.len() as u64 + 2;
 
 struct Site {
@@ -99,14 +107,18 @@ struct Site {
 }
 
 #[test]
-fn doctor_says_that_nothing_is_wrong_only_if_every_channel_gets_its_messages() {
-    seeds::run_in_parallel(seeds::from_environment(SEEDS_PER_ROUND), THREADS, run_seed);
+fn doctor_says_that_nothing_is_wrong_only_if_every_channel_gets_its_messages_sampled() {
+    seeds::run_in_parallel(
+        seeds::from_environment(sample::count(SEEDS_PER_ROUND + 4, 5 * SEEDS_PER_ROUND)),
+        THREADS,
+        run_seed,
+    );
 }
 
 fn run_seed(seed: u64) {
     let mut random = Random::new(seed, 0);
     let mut faults = Vec::from_iter(FAULTS.get((seed % SEEDS_PER_ROUND) as usize).copied());
-    if !faults.is_empty() {
+    if !faults.is_empty() && seed >= SEEDS_PER_ROUND {
         faults.extend((0..random.below(4)).map(|_| random.pick(&FAULTS)));
     }
     let site = Site::new(&faults, &mut random);
@@ -198,7 +210,13 @@ impl Site {
         } else {
             1
         };
-        let cluster = Cluster::start_with_leader_first(size, &["--tombstone-lifetime=1h"]);
+        // Repairs would close a gap, and report a silent nsqd at a time of their own.
+        let changes_with_repairs =
+            |fault: &Fault| *fault == Fault::DeclaredChannel || SILENT_NSQD.contains(fault);
+        let has_repairs = random.percent_chance(50) && !faults.iter().any(changes_with_repairs);
+        let mut flags = vec!["--tombstone-lifetime=1h"];
+        flags.extend(has_repairs.then_some("--repair-channels=on"));
+        let cluster = Cluster::start_with_leader_first(size, &flags);
         let member = &cluster.members[0];
         member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
         member.post_with_retry("/declare?set=shop&topic=later&channel=work");
@@ -239,7 +257,7 @@ impl Site {
         self.faults.push((fault, index));
         let (member, nsqd) = (&self.cluster.members[0], &self.nsqds[index]);
         let fail = |failing: &'static str| {
-            nsqd.intercept(move |path, _| (path == failing).then(|| (500, String::new())))
+            nsqd.intercept(move |path, _| (path == failing).then(|| (500, String::new())));
         };
         if matches!(fault, Fault::Hidden | Fault::HangsAndIsHidden) {
             self.proxy.hidden_http_ports.push(json!(nsqd.http_port));
@@ -315,8 +333,7 @@ impl Site {
 
     /// Whether an nsqd does not report its queues.
     fn is_silent(&self, index: usize) -> bool {
-        use Fault::*;
-        [Hangs, HangsAndIsHidden, Unreachable, StatsFail]
+        SILENT_NSQD
             .iter()
             .any(|fault| self.faults.contains(&(*fault, index)))
     }
