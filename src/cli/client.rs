@@ -96,6 +96,7 @@ pub(super) struct ClusterClient {
     checked_at: RefCell<BTreeMap<String, Instant>>,
     /// Whether the user was told that responses are stale. A command can send thousands of requests.
     has_warned_stale: Cell<bool>,
+    warns_if_stale: bool,
     /// Set once the clusters of the endpoints have been compared. Concurrent changes all wait for that.
     clusters_compared: OnceCell<()>,
     /// Whether the endpoint is [`LOCAL_ENDPOINT`], which the user may not have chosen.
@@ -129,6 +130,7 @@ impl ClusterClient {
             failed_endpoints: RefCell::default(),
             checked_at: RefCell::default(),
             has_warned_stale: Cell::default(),
+            warns_if_stale: true,
             clusters_compared: OnceCell::new(),
             has_default_endpoint: false,
         })
@@ -138,6 +140,14 @@ impl ClusterClient {
     pub(super) fn with_timeout(self, response_timeout: Duration) -> ClusterClient {
         ClusterClient {
             response_timeout,
+            ..self
+        }
+    }
+
+    /// For a command that reports a lost quorum itself. The warning has only one member's advice, which may be wrong.
+    pub(super) fn without_stale_warning(self) -> ClusterClient {
+        ClusterClient {
+            warns_if_stale: false,
             ..self
         }
     }
@@ -327,7 +337,7 @@ impl ClusterClient {
             self.has_warned_stale.set(false);
             return;
         };
-        if self.has_warned_stale.replace(true) {
+        if !self.warns_if_stale || self.has_warned_stale.replace(true) {
             return;
         }
         let health = self.health_of(endpoint).await.unwrap_or_default();

@@ -27,7 +27,10 @@ pub(super) async fn collect_evidence(
     nsqd_tls_args: &NsqdTlsArgs,
     topic: Option<&str>,
 ) -> Result<Evidence, CliError> {
-    let client = client_args.client()?.with_timeout(RESPONSE_TIMEOUT);
+    let client = client_args
+        .client()?
+        .with_timeout(RESPONSE_TIMEOUT)
+        .without_stale_warning();
     let tls = nsqd_tls_args.client_config().map_err(CliError::other)?;
     let mut evidence = Evidence::default();
     let responding = query_members(&client, client_args, topic, &mut evidence).await?;
