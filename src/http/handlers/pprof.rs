@@ -23,7 +23,7 @@ const INDEX_HTML: &str = "<!DOCTYPE html>
 <table>
 <tr><td><a href=\"/debug/pprof/profile?seconds=30\">profile</a>
 <td>where this member spends CPU time; <code>seconds</code> from 1 to 300, one at a time; after the
-first profile, the profiler keeps using 80 MB of memory
+first profile, the profiler can keep more than 200 MB of memory
 <tr><td><a href=\"/debug/pprof/heap\">heap</a>
 <td>where its memory was allocated: one allocation in 512 KiB is recorded with its stack
 <tr><td><a href=\"/debug/pprof/cmdline\">cmdline</a>
