@@ -3,8 +3,10 @@
 //! | what was not seen | where that is recorded | what is then not claimed |
 //! |---|---|---|
 //! | an nsqd | `failures` | that a channel of its topics is complete, or gets no messages |
+//! | an nsqd that has registered during the survey | `registry.nsqds`, without a report | the same |
 //! | some nsqds, or which nsqds exist | `is_partial` | the same for all topics |
 //! | a part of the registry, or its quorum | `registry.errors` | the same, and that a name is unlisted |
+//! | the registry's gaps | `registry.gaps_error` | that everything was seen |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -135,7 +137,8 @@ impl FleetSurvey {
             .filter_map(|(nsqd, stats)| (!stats.topic(topic)?.has_channel(channel)).then_some(nsqd))
     }
 
-    /// What is known about these of its queues.
+    /// What is known about these of its queues. The sums are for the nsqds that were registered when the survey began, or
+    /// every nsqd that starts meanwhile would make a command fail.
     pub(crate) fn knowledge<'a>(&'a self, queues: &[Queue<'a>]) -> Knowledge<'a> {
         Knowledge::new(queues, &self.failures)
     }
