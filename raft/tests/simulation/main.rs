@@ -40,13 +40,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use histories::{play_operator_request, play_random_history};
-
-/// The seeds that `SIM_FIRST` and `SIM_SEEDS` select, or else this many from 0.
-fn seeds(default_count: u64) -> Range<u64> {
-    let number = |variable| Some(std::env::var(variable).ok()?.parse::<u64>().unwrap());
-    let first = number("SIM_FIRST").unwrap_or(0);
-    first..first + number("SIM_SEEDS").unwrap_or(default_count)
-}
+use raftlookupd_test_kit::seeds::from_environment as seeds;
 
 /// Plays a history with each seed. The first seed that fails is played again, with a trace.
 fn check<T>(seeds: Range<u64>, history: impl Fn() -> T) {
