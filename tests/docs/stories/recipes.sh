@@ -30,7 +30,8 @@ lists() { raftlookupd lookup "$1" | grep -F "$2"; }   # TOPIC NSQD
 # Use one name on both sides
 enter 'image: nsqio/nsq'
 read -ra command < <(sed -n 's#.*command: /##p' <<<"$text")
-spawn execute host1 "${command[@]}"
+# The working directory stands for the volume.
+spawn execute host1 "${command[@]/#--data-path=*/--data-path=.}"
 eventually publish 127.0.0.1:4151 orders hello
 eventually lists orders nsqd:4150
 if raftlookupd queues >/dev/null 2>&1; then exit 1; fi
