@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -71,12 +71,14 @@ async fn serve(
     permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
+    let local_ip = stream.local_addr().map(|local| local.ip().to_canonical());
     let Some(stream) = maybe_accept_tls(stream, remote, &state, &permit, stop.clone()).await else {
         return;
     };
     let mut connection = Connection {
         stream,
         remote,
+        local_ip: local_ip.ok(),
         permit,
         speaks_v1: false,
         is_evicted: false,
@@ -154,6 +156,7 @@ async fn maybe_accept_tls(
 struct Connection {
     stream: Socket,
     remote: SocketAddr,
+    local_ip: Option<IpAddr>,
     permit: ConnectionPermit,
     /// Whether the client has begun with V1's magic. Health checks and other clients are not logged as they come and go.
     speaks_v1: bool,
@@ -389,10 +392,12 @@ impl Connection {
         let remote = self.remote.to_string();
         upstream::identified(&remote, &producer, &info);
         state.metrics.record_session_event(SessionEvent::Attached);
-        let repair = state
-            .repair
-            .as_ref()
-            .map(|repair| (repair, Target::new(&producer, &info, &remote)));
+        let repair = state.repair.as_ref().map(|repair| {
+            (
+                repair,
+                Target::new(&producer, &info, &remote, self.local_ip),
+            )
+        });
         let opened = state.owner.identify(producer, info, remote).await;
         if let Some((repair, target)) = repair {
             repair.open(opened.session, target);

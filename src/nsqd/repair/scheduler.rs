@@ -15,6 +15,7 @@
 mod nsqd;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,10 +60,18 @@ pub(crate) type FoundGaps = BTreeMap<ProducerId, BTreeMap<Arc<str>, Vec<Arc<str>
 pub(crate) struct Target {
     /// With the address that the session comes from.
     pub(crate) nsqd: Producer,
+    /// This machine's address at which the session has arrived. The notes of releases before 0.13.0 lack it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) destination: Option<IpAddr>,
 }
 
 impl Target {
-    pub(crate) fn new(id: &ProducerId, info: &PeerInfo, remote_address: &str) -> Target {
+    pub(crate) fn new(
+        id: &ProducerId,
+        info: &PeerInfo,
+        remote_address: &str,
+        destination: Option<IpAddr>,
+    ) -> Target {
         let nsqd = Producer {
             remote_address: remote_address.into(),
             hostname: info.hostname.clone(),
@@ -72,7 +81,7 @@ impl Target {
             version: info.version.clone(),
             ..Producer::default()
         };
-        Target { nsqd }
+        Target { nsqd, destination }
     }
 
     pub(super) fn producer_id(&self) -> ProducerId {

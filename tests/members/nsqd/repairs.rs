@@ -318,23 +318,43 @@ fn an_allowed_broadcast_address_replaces_the_source_address_even_if_it_fails() {
 
 #[test]
 fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
+    // It is no address of this machine, and a member never dials it.
+    const ELSEWHERE: &str = "0.0.0.0";
     let mut cluster = Cluster::start(2, &["--repair-channels=on", "--nsqd-ack=receipt"]);
     // The registry shows the other nsqd. Without a quorum, only the member's own sessions do.
     for (tcp_port, has_quorum) in [(1, true), (2, false)] {
-        let nsqd = ImitatedNsqd::start(&cluster.members[0], &[]);
+        let balancer = TcpListener::bind("127.0.0.1:0").unwrap();
+        balancer.set_nonblocking(true).unwrap();
+        let http_port = balancer.local_addr().unwrap().port();
         if !has_quorum {
             cluster.members[1].kill();
         }
         let member = &cluster.members[usize::from(has_quorum)];
-        let mut other = FakeNsqd::announce(member.tcp_port, tcp_port, nsqd.http_port);
+        let mut other = FakeNsqd::announce(member.tcp_port, tcp_port, http_port);
         if has_quorum {
             other.register_with_retry("orders", "a");
             cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
         }
-        create_topic(&nsqd);
-        cluster.members[0].wait_for_log(&format!("127.0.0.1:{tcp_port} also connects from there"));
-        assert!(!nsqd.was_changed());
+        let member = &cluster.members[0];
+        let mut nsqd = FakeNsqd::announce_host(member.tcp_port, ELSEWHERE, tcp_port, http_port);
+        nsqd.register("orders", "").unwrap();
+        member.wait_for_log(&format!("127.0.0.1:{tcp_port} also connects from there"));
+        balancer.accept().unwrap_err();
     }
+}
+
+#[test]
+fn an_nsqd_on_the_members_machine_is_repaired_although_another_also_comes_from_loopback() {
+    let cluster = Cluster::start(2, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    let [member, other_member] = [&cluster.members[0], &cluster.members[1]];
+    let nsqd = ImitatedNsqd::start(member, &[]);
+    let mut other = FakeNsqd::announce_host(other_member.tcp_port, "host2", 4150, nsqd.http_port);
+    other.register_with_retry("orders", "a");
+    member.wait_until_lists("orders", &["host2"]);
+    create_topic(&nsqd);
+    member.wait_for_log("repaired the channels of a topic");
+    assert_eq!(nsqd.depths(), "orders=0 orders/a=5");
+    member.expect_log_count(FAILURE, 0);
 }
 
 #[test]
