@@ -174,6 +174,9 @@ pub struct RegisteredNsqd<S: Default = String> {
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
     pub connections: Vec<String>,
+    /// The `connections` at each further member that a command has asked. No response has this field.
+    #[serde(skip)]
+    pub(crate) other_connections: Vec<Vec<String>>,
     /// The source address and port of one connection from the nsqd to each of its members, as the registry has it.
     #[serde(default)]
     pub remote_addresses: Vec<String>,

@@ -3,7 +3,7 @@
 //! A channel gets messages only on the nsqds that have it, and an nsqd asks the registry only when it creates the topic.
 //! Members can create missing channels too, but only commands delete anything on an nsqd.
 //!
-//! - `selection` decides which nsqds a command visits. PURE.
+//! - `selection` decides which nsqds a command visits, and `shared_address` whether an address belongs to two. Both are PURE.
 //! - `comparison` compares the registry with what nsqds report. PURE.
 //! - `survey` (PURE) holds both sides, and what could not be seen. `collect` and `registry` fill it.
 //! - `delivery` decides whether a channel gets its messages, and `knowledge` which sums are certain. Both are PURE.
@@ -22,8 +22,10 @@ pub(super) mod lookupds;
 pub(super) mod outcome;
 mod registry;
 pub(super) mod selection;
+pub(super) mod shared_address;
 pub(super) mod survey;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -40,7 +42,8 @@ use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{NsqdClient, NsqdError};
 use crate::text::escape::escape;
 pub(super) use delete::Deletion;
-use selection::{Purpose, Selection, is_connected, may_share_address, select, shares_address};
+use selection::{Purpose, Selection, is_connected, select};
+use shared_address::is_address_shared;
 
 /// An nsqd that hangs occupies one of these places for a few seconds.
 const MAX_CONCURRENT_VISITS: usize = 64;
@@ -94,11 +97,28 @@ impl<'a> Fleet<'a> {
         Ok(Fleet { cluster, tls })
     }
 
+    /// All nsqds that the registry has, with their connections to each endpoint that responds in time.
+    pub(super) async fn list_nsqds(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
+        let (nsqds, views) =
+            tokio::join!(self.cluster.all_nsqds(), self.cluster.all_nsqds_of_each());
+        let mut nsqds = nsqds?;
+        let mut by_address: BTreeMap<_, _> = nsqds
+            .iter_mut()
+            .map(|nsqd| (nsqd.producer.address(), nsqd))
+            .collect();
+        for seen in views.into_values().flat_map(|view| view.nsqds) {
+            if let Some(nsqd) = by_address.get_mut(&seen.producer.address()) {
+                nsqd.add_connections(&seen.connections);
+            }
+        }
+        Ok(nsqds)
+    }
+
     /// The nsqds that a change must reach. Fails without a quorum, because the list could lack some.
     async fn nsqds_to_change(&self) -> Result<Selection, CliError> {
         let read = async || {
             // A linearizable list would omit the nsqds whose registration is pending.
-            let nsqds = self.cluster.all_nsqds().await?;
+            let nsqds = self.list_nsqds().await?;
             self.cluster.check_quorum().await?;
             select(nsqds, Purpose::Change, &[])
         };
@@ -150,8 +170,15 @@ impl ExaminedNsqd {
         topic: Option<&str>,
     ) -> Result<ExaminedNsqd, NsqdError> {
         let stats = client.stats(topic).await?;
-        let is_shared =
-            may_share_address(nsqd) && shares_address(nsqd, client.lookupds().await?.len());
+        let lookupds = if nsqd.count_sessions() <= 1 {
+            None
+        } else if nsqd.count_surplus_sessions() == 0 {
+            // One session at each member is the usual case, so a proxy that refuses this route must not fail the command.
+            client.lookupds().await.ok()
+        } else {
+            Some(client.lookupds().await?)
+        };
+        let is_shared = is_address_shared(nsqd, lookupds.as_deref());
         Ok(ExaminedNsqd {
             client,
             stats,

@@ -24,6 +24,8 @@ const MEMBERS_PATH: &str = "/cluster/members";
 /// The parameter of a read that fails without a quorum.
 pub(super) const LINEARIZABLE: (&str, &str) = ("consistency", "linearizable");
 
+const WITH_HIDDEN: (&str, &str) = ("hidden", "true");
+
 type Result<T> = std::result::Result<T, CliError>;
 
 /// A response together with its JSON, so that `--output=json` also prints the fields of newer members.
@@ -152,8 +154,14 @@ impl ClusterClient {
 
     /// All nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
     pub(crate) async fn all_nsqds(&self) -> Result<Vec<RegisteredNsqd>> {
-        let all: Nsqds = self.get("/nsqds", &[("hidden", "true")]).await?;
+        let all: Nsqds = self.get("/nsqds", &[WITH_HIDDEN]).await?;
         Ok(all.nsqds)
+    }
+
+    /// The same at each endpoint that responds in time, if there are several endpoints.
+    pub(crate) async fn all_nsqds_of_each(&self) -> BTreeMap<String, Nsqds> {
+        self.get_from_each_within("/nsqds", &[WITH_HIDDEN], STATUS_TIMEOUT, Duration::MAX)
+            .await
     }
 
     /// The listed nsqd with this address. Fails without a quorum.
@@ -272,8 +280,7 @@ impl ClusterClient {
     }
 
     pub(crate) async fn all_nsqds_of(&self, endpoint: &Address) -> Result<Nsqds> {
-        self.get_from(endpoint, "/nsqds", &[("hidden", "true")])
-            .await
+        self.get_from(endpoint, "/nsqds", &[WITH_HIDDEN]).await
     }
 }
 

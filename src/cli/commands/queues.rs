@@ -67,7 +67,7 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     let client = command.client_args.client()?;
     let fleet = Fleet::new(&client, &command.nsqd_tls_args)?;
     let nsqds = select(
-        client.all_nsqds().await?,
+        fleet.list_nsqds().await?,
         Purpose::Count,
         command.nsqd.as_slice(),
     )?

@@ -1,7 +1,4 @@
-//! Selects the nsqds that a command visits, and finds those that share their address with another nsqd. PURE.
-
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+//! Selects the nsqds that a command visits. PURE.
 
 use crate::api::RegisteredNsqd;
 use crate::error::{CliError, FailureKind};
@@ -73,37 +70,6 @@ pub(super) fn is_connected(nsqd: &RegisteredNsqd) -> bool {
     !nsqd.members.is_empty() || !nsqd.connections.is_empty()
 }
 
-/// Whether the sessions with this address look like those of several nsqds. One nsqd can look the same, if it reaches a
-/// member by two names, or different members from different addresses.
-pub(super) fn may_share_address(nsqd: &RegisteredNsqd) -> bool {
-    nsqd.connections.len() > 1 || source_ips(&nsqd.remote_addresses).len() > 1
-}
-
-/// Whether the sessions cannot all belong to the nsqd that responds at the address, which has this many lookupds.
-pub(super) fn shares_address(nsqd: &RegisteredNsqd, lookupds: usize) -> bool {
-    // The list may have entries that lead nowhere, so it cannot account for sessions from two machines.
-    let sources = source_ips(&nsqd.connections);
-    let ipv4_count = sources.iter().filter(|ip| ip.is_ipv4()).count();
-    if ipv4_count > 1 || sources.len() - ipv4_count > 1 {
-        return true;
-    }
-    // An nsqd has one session for each of its lookupds.
-    let surplus_here = nsqd.connections.len().saturating_sub(1);
-    let absent = if surplus_here > 0 {
-        nsqd.absent_members.len()
-    } else {
-        0
-    };
-    nsqd.members.len().max(1) + surplus_here + absent > lookupds
-}
-
-fn source_ips(addresses: &[String]) -> BTreeSet<IpAddr> {
-    addresses
-        .iter()
-        .filter_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip()))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -138,41 +104,6 @@ mod tests {
                 .collect();
             assert_eq!(hosts.join(" "), expected);
             assert_eq!(hosts.len() + selection.hidden.len(), 3);
-        }
-    }
-
-    #[test]
-    fn an_address_is_shared_if_one_nsqd_cannot_have_all_its_sessions() {
-        let addresses = |text: &str| {
-            json!(
-                text.split(' ')
-                    .map(|host| format!("{host}:1"))
-                    .collect::<Vec<_>>()
-            )
-        };
-        for (here, everywhere, absent, lookupds, expected) in [
-            ("10.0.0.1", "10.0.0.1 10.0.0.1", 0, 0, false),
-            // One nsqd, which reaches the member on its own machine over loopback.
-            ("127.0.0.1", "127.0.0.1 10.0.0.1", 1, 2, false),
-            // One nsqd, with two names for one member.
-            ("10.0.0.1 10.0.0.1", "10.0.0.1 10.0.0.1", 0, 3, false),
-            ("127.0.0.1 [::1]", "127.0.0.1", 0, 2, false),
-            ("10.0.0.1 10.0.0.2", "10.0.0.1", 0, 5, true),
-            // Two nsqds behind one NAT, also while a member is down.
-            ("10.0.0.1 10.0.0.1", "10.0.0.1 10.0.0.1", 0, 2, true),
-            ("10.0.0.1 10.0.0.1", "10.0.0.1 10.0.0.1", 1, 3, true),
-            // Two nsqds at different members.
-            ("10.0.0.1", "10.0.0.1 10.0.0.2", 0, 1, true),
-        ] {
-            let members = vec!["m"; everywhere.split(' ').count()];
-            let nsqd = nsqd(
-                json!({"connections": addresses(here), "remote_addresses": addresses(everywhere), "members": members, "absent_members": vec!["m"; absent]}),
-            );
-            assert_eq!(
-                may_share_address(&nsqd) && shares_address(&nsqd, lookupds),
-                expected,
-                "{nsqd:?}"
-            );
         }
     }
 }

@@ -189,6 +189,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                 absent_members: names(false),
                 hidden,
                 connections,
+                other_connections: Vec::new(),
                 remote_addresses,
                 pending: pending.is_some(),
                 pending_topics: pending_topics.map(|topic| &**topic).collect(),

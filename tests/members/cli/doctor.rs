@@ -20,12 +20,15 @@ fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> 
     sessions.collect()
 }
 
-/// Starts a server that responds like an nsqd without queues or lookupds. Returns its port.
-fn serve_info(tcp_port: u16) -> u16 {
+/// Starts a server that responds like an nsqd without queues. Returns its port.
+fn serve_info(tcp_port: u16, lookupd_ports: &[u16]) -> u16 {
+    let lookupds = lookupd_ports.iter().map(|port| format!("127.0.0.1:{port}"));
+    let lookupds = serde_json::Value::from_iter(lookupds).to_string();
     let info =
         format!(r#"{{"version":"1.3.0","broadcast_address":"127.0.0.1","tcp_port":{tcp_port}}}"#);
     mock_http::serve(move |_, target| match target {
         "/info" => (200, info.clone()),
+        "/config/nsqlookupd_tcp_addresses" => (200, lookupds.clone()),
         _ if target.starts_with("/stats") => (200, r#"{"topics":[]}"#.into()),
         _ => (200, "null".into()),
     })
@@ -49,7 +52,7 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
     let ports = cluster.http_ports();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let tcp_port = listener.local_addr().unwrap().port();
-    let http_port = serve_info(tcp_port);
+    let http_port = serve_info(tcp_port, &cluster.tcp_ports());
 
     let right = announce(&cluster.members, tcp_port, http_port);
     let output = wait_for("the new cluster is healthy", || {
@@ -82,6 +85,30 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
     cluster.members[2].kill();
     assert!(diagnose(&ports).contains(&"member-silent".into()));
     run_cli(&[free_port()], &["doctor"]).expect_code(3);
+}
+
+#[test]
+fn all_commands_see_a_second_nsqd_with_the_same_address_at_any_member() {
+    let cluster = Cluster::start(2, &[]);
+    let (ports, [first, second]) = (cluster.http_ports(), [0, 1].map(|n| &cluster.members[n]));
+    let nsqd = ImitatedNsqd::start(first, &["orders/billing"]);
+    let assert_shared = || {
+        assert!(diagnose(&ports).contains(&"one-address".into()));
+        for command in ["queues", "channel create orders audit --on-nsqds"] {
+            run_cli(&ports, &Vec::from_iter(command.split(' ')))
+                .expect_stderr(1, "another nsqd seems to announce the same address");
+        }
+    };
+    // A balancer would send the two nsqds to different members.
+    let _twin = nsqd.start_twin(second, &["orders/billing"]);
+    assert_shared();
+    // With a second lookupd, both sessions may be those of one nsqd.
+    let lookupd = format!("127.0.0.1:{}", second.tcp_port);
+    nsqd.state().lookupds.push(lookupd);
+    run_cli(&ports, &["queues"]).expect_code(0);
+    // Only the second endpoint knows of this session.
+    let _twin = nsqd.start_twin(second, &["orders/billing"]);
+    assert_shared();
 }
 
 #[test]

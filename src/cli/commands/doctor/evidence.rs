@@ -201,8 +201,10 @@ pub(super) struct SurveyedNsqd {
     pub(super) members: BTreeSet<String>,
     /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
     pub(super) remote_members: BTreeSet<String>,
-    /// Where these connections come from.
-    pub(super) origins: BTreeSet<String>,
+    /// Whether the connections cannot all belong to one nsqd.
+    pub(super) is_address_shared: bool,
+    /// Where the connections come from.
+    pub(super) sources: BTreeSet<String>,
     /// `None` if the nsqd was not probed.
     pub(super) probe: Option<ProbeResult>,
     /// Empty if the nsqd could not be asked.

@@ -118,11 +118,10 @@ mod tests {
                     tcp_port: 4150,
                     ..Producer::default()
                 },
-                lookupds: Vec::new(),
                 members: ["a".into(), "b".into()].into(),
                 remote_members: ["a".into(), "b".into()].into(),
-                origins: ["10.0.0.7".into()].into(),
                 probe: Some(ProbeResult::Identified),
+                ..SurveyedNsqd::default()
             }],
             ..Evidence::default()
         };
@@ -325,10 +324,7 @@ mod tests {
         });
 
         assert_finds(&[Kind::OneAddress], |evidence| {
-            evidence.nsqds[0].origins.insert("10.0.0.8".into());
-        });
-        assert_finds(&[], |evidence| {
-            evidence.nsqds[0].origins.insert("[fd00::7]".into());
+            evidence.nsqds[0].is_address_shared = true;
         });
         assert_finds(&[Kind::Hidden], |evidence| hide_nsqd(evidence, &[], &["c"]));
         assert_finds(&[], |evidence| hide_nsqd(evidence, &[], &["a", "c"]));

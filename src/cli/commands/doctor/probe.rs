@@ -23,14 +23,14 @@ pub(super) const VISITS_TIMEOUT: Duration = Duration::from_secs(60);
 /// What a visit has found, apart from the queues.
 pub(super) struct Probe {
     pub(super) result: ProbeResult,
-    /// Empty if the nsqd's HTTP port cannot be reached, which the survey reports.
-    pub(super) lookupds: Result<LookupdList, NsqdError>,
+    /// `None` if the nsqd's HTTP port cannot be reached, which the survey reports.
+    pub(super) lookupds: Result<Option<LookupdList>, NsqdError>,
 }
 
 /// An nsqd's lookupds.
-#[derive(Default, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LookupdList {
-    addresses: Vec<String>,
+    pub(super) addresses: Vec<String>,
     /// Whether the nsqd runs on this machine, where the addresses then mean the same.
     is_local: bool,
 }
@@ -48,11 +48,13 @@ pub(super) async fn survey_and_probe(
         let (dialled, client) = tokio::join!(dial_tcp_port(&nsqd.producer), fleet.connect(nsqd));
         let result = dialled.err().unwrap_or_else(|| classify_http(&client));
         let lookupds = match &client {
-            Ok(client) => client.lookupds().await.map(|addresses| LookupdList {
-                addresses,
-                is_local: client.is_local(&nsqd.producer),
+            Ok(client) => client.lookupds().await.map(|addresses| {
+                Some(LookupdList {
+                    addresses,
+                    is_local: client.is_local(&nsqd.producer),
+                })
             }),
-            Err(_) => Ok(LookupdList::default()),
+            Err(_) => Ok(None),
         };
         probes
             .borrow_mut()
@@ -70,7 +72,7 @@ pub(super) async fn classify_lookupds(
     fleet: &Fleet<'_>,
     probes: &BTreeMap<String, Probe>,
 ) -> Result<BTreeMap<LookupdList, Vec<LookupdEntry>>, String> {
-    let lists = BTreeSet::from_iter(probes.values().flat_map(|probe| &probe.lookupds));
+    let lists = BTreeSet::from_iter(probes.values().flat_map(|probe| &probe.lookupds).flatten());
     if lists.is_empty() {
         return Ok(BTreeMap::new());
     }

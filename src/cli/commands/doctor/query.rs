@@ -12,6 +12,7 @@ use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::Fleet;
+use crate::cli::fleet::shared_address::is_address_shared;
 use crate::cli::fleet::survey::Scope;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
@@ -74,13 +75,19 @@ pub(super) async fn collect_evidence(
             evidence.hidden.push(registered);
             continue;
         }
+        let mut list = None;
         if let Some((about, probe)) = probes.remove_entry(&nsqd.address()) {
             nsqd.probe = Some(probe.result);
             match probe.lookupds {
-                Ok(list) => nsqd.lookupds = lookupds.get(&list).cloned().unwrap_or_default(),
+                Ok(found) => list = found,
                 Err(error) => evidence.skip(about, "its lookupds", error),
             }
         }
+        let addresses = list.as_ref().map(|list| &*list.addresses);
+        nsqd.is_address_shared = is_address_shared(&registered, addresses);
+        nsqd.lookupds = list
+            .and_then(|list| lookupds.get(&list).cloned())
+            .unwrap_or_default();
         evidence.nsqds.push(nsqd);
     }
     Ok(Evidence { survey, ..evidence })
@@ -159,7 +166,7 @@ async fn list_nsqds(
             .iter()
             .filter(|entry| is_current || !entry.connections.is_empty())
         {
-            let (_, nsqd) = nsqds.entry(entry.producer.address()).or_insert_with(|| {
+            let (registered, nsqd) = nsqds.entry(entry.producer.address()).or_insert_with(|| {
                 let producer = entry.producer.clone();
                 (
                     entry.clone(),
@@ -169,6 +176,7 @@ async fn list_nsqds(
                     },
                 )
             });
+            registered.add_connections(&entry.connections);
             record_connections(nsqd, &member.name, entry);
         }
     }
@@ -185,13 +193,7 @@ fn record_connections(nsqd: &mut SurveyedNsqd, member: &str, listed: &Registered
     if origins.any(|origin: SocketAddr| !is_loopback(origin.ip())) {
         nsqd.remote_members.insert(member.into());
     }
-    match &listed.connections[..] {
-        [entry] => nsqd
-            .origins
-            .extend(entry.rsplit_once(':').map(|(host, _)| host.into())),
-        // With their ports: nsqds behind one NAT come from the same host.
-        all => nsqd.origins.extend(all.iter().cloned()),
-    }
+    nsqd.sources.extend(listed.connections.iter().cloned());
 }
 
 /// A survey that failed counts as unreachable, unless a member has responded and refused the token.

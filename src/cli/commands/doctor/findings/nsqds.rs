@@ -129,14 +129,11 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
     let mut add = |kind, problem: String, advice: &str| {
         findings.push(Finding::new(kind, &nsqd.address(), problem, advice));
     };
-    // One nsqd has an origin of each family if it reaches some members over IPv4, and others over IPv6.
-    let ipv6_count = nsqd
-        .origins
-        .iter()
-        .filter(|origin| origin.contains(':'))
-        .count();
-    if ipv6_count > 1 || nsqd.origins.len() - ipv6_count > 1 {
-        let problem = format!("is announced from {}", join_truncated(&nsqd.origins));
+    if nsqd.is_address_shared {
+        let problem = format!(
+            "has connections that seem to come from several nsqds with the same address: {}",
+            join_truncated(&nsqd.sources)
+        );
         let advice = "If these are different nsqds, give each its own --broadcast-address.";
         add(Kind::OneAddress, problem, advice);
     }
