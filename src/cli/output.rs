@@ -144,6 +144,27 @@ pub(super) fn shell_quote(arg: &str) -> String {
     format!("'{}'", arg.replace('\'', r"'\''"))
 }
 
+/// Formats a command with the names of a topic or channel, so that it can be pasted into a shell. `flag` may be empty.
+pub(super) fn format_command(
+    subcommand: &str,
+    topic: &str,
+    channel: Option<&str>,
+    flag: &str,
+) -> String {
+    let names = Vec::from_iter([topic].into_iter().chain(channel).map(shell_quote));
+    // A name can begin with a hyphen, and would then be taken for a flag.
+    let args = if [topic]
+        .into_iter()
+        .chain(channel)
+        .any(|name| name.starts_with('-'))
+    {
+        format!("{flag} -- {}", names.join(" "))
+    } else {
+        format!("{} {flag}", names.join(" "))
+    };
+    format!("raftlookupd {subcommand} {}", args.trim())
+}
+
 /// Formats milliseconds since 1970 as a time in UTC, to the second.
 pub(super) fn format_utc(millis: u64) -> String {
     match i64::try_from(millis).map(DateTime::from_timestamp_millis) {
@@ -172,5 +193,18 @@ mod tests {
     fn times_are_formatted_in_utc() {
         assert_eq!(format_utc(1_800_000_000_999), "2027-01-15T08:00:00Z");
         assert_eq!(format_utc(u64::MAX), format!("{} ms", u64::MAX));
+    }
+
+    #[test]
+    fn names_in_a_command_are_not_taken_for_flags_or_comments() {
+        for (topic, channel, flag, expected) in [
+            ("t", Some("c"), "--on-nsqds", "t c --on-nsqds"),
+            ("t#ephemeral", None, "", "'t#ephemeral'"),
+            ("t", Some("-c"), "--on-nsqds", "--on-nsqds -- t -c"),
+            ("-t#ephemeral", None, "", "-- '-t#ephemeral'"),
+        ] {
+            let command = format_command("show", topic, channel, flag);
+            assert_eq!(command, format!("raftlookupd show {expected}"));
+        }
     }
 }

@@ -21,7 +21,7 @@ use super::survey::FleetSurvey;
 use super::{ExaminedNsqd, Fleet, MAX_ROUNDS, REGISTRATION_DELAY, visit_each, warn_of_hidden};
 use crate::api::RegisteredNsqd;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
-use crate::cli::output::{join_some, print_note};
+use crate::cli::output::{format_command, join_some, print_note};
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::stats::NsqdStats;
@@ -134,10 +134,8 @@ impl Deletion<'_> {
         }
         let mut lines = failure_lines(&unknown);
         lines.push(format!("nothing was changed, because {harm}"));
-        lines.push(format!(
-            "see raftlookupd queues {}, or add --force",
-            self.topic
-        ));
+        let command = format_command("queues", self.topic, None, "");
+        lines.push(format!("see {command}, or add --force"));
         Err(CliError::new(FailureKind::Refused, lines.join("\n")))
     }
 

@@ -11,7 +11,7 @@ use super::Fleet;
 use super::comparison::{Names, contains, format_name, group_names};
 use crate::api::{ChannelGap, PinnedName};
 use crate::cli::client::ClusterClient;
-use crate::cli::output::{join_some, pluralize, print_note, shell_quote};
+use crate::cli::output::{format_command, join_some, pluralize, print_note};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
@@ -142,13 +142,9 @@ pub(crate) async fn warn_of_withdrawn(
             None => count_holders(cluster, topic, Some(channel)).await,
         };
         if let Some(nsqds) = describe_holders(holders) {
-            let command = format!(
-                "raftlookupd channel delete {} {} --on-nsqds",
-                shell_quote(topic),
-                shell_quote(channel)
-            );
+            let command = format_command("channel delete", topic, Some(channel), "--on-nsqds");
             print_note(&format!(
-                "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, run {command}."
+                "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, run {command}, which refuses if messages would be lost."
             ));
         }
     }

@@ -9,7 +9,7 @@ use crate::api::{
     Explained, ExplainedConnection, ExplainedProducer, IdleNames, Lookup, Nodes, PinnedNames,
     Producer,
 };
-use crate::cli::output::{format_table, format_utc, join_or, join_some};
+use crate::cli::output::{format_command, format_table, format_utc, join_or, join_some};
 use crate::text::durations::format_duration;
 use crate::text::escape::escape;
 
@@ -55,7 +55,8 @@ impl Lookup {
         self.producers.sort_by_cached_key(Producer::sort_key);
         let channels = join_or(&self.channels, ", ", "none");
         let producers = if self.producers.is_empty() {
-            format!("no nsqds; raftlookupd explain {topic} shows why\n")
+            let command = format_command("explain", topic, None, "");
+            format!("no nsqds; {command} shows why\n")
         } else {
             let mut rows = vec![["NSQD", "HTTP", "HOSTNAME", "VERSION"].map(String::from)];
             rows.extend(self.producers.iter().map(Producer::table_cells));

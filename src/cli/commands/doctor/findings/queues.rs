@@ -12,7 +12,7 @@ use crate::cli::fleet::delivery::Delivery;
 use crate::cli::fleet::hints::RECONNECT_ADVICE;
 use crate::cli::fleet::lookupds::drop_command;
 use crate::cli::fleet::survey::FleetSurvey;
-use crate::cli::output::{join_some, pluralize, shell_quote};
+use crate::cli::output::{format_command, join_some, pluralize};
 use crate::nsqd::client::shorten;
 use crate::nsqd::client::stats::NsqdStats;
 
@@ -45,11 +45,13 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
 
 /// The command that creates or deletes a queue on all nsqds.
 fn command(verb: &str, queue: &Queue<'_>) -> String {
-    let topic = shell_quote(queue.topic);
-    match queue.channel.map(shell_quote) {
-        Some(channel) => format!("raftlookupd channel {verb} {topic} {channel} --on-nsqds"),
-        None => format!("raftlookupd topic {verb} {topic} --on-nsqds"),
-    }
+    let noun = queue.channel.map_or("topic", |_| "channel");
+    format_command(
+        &format!("{noun} {verb}"),
+        queue.topic,
+        queue.channel,
+        "--on-nsqds",
+    )
 }
 
 fn retirement_advice(queue: &Queue<'_>) -> String {
@@ -152,10 +154,8 @@ fn check_leftover_channel(queue: &Queue<'_>, may_delete: bool) -> Option<Finding
     let mut advice =
         "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds.".to_string();
     if may_delete {
-        let [topic, channel] = [queue.topic, channel].map(shell_quote);
-        advice += &format!(
-            " If it is no longer needed, run raftlookupd channel delete {topic} {channel}."
-        );
+        let command = format_command("channel delete", queue.topic, Some(channel), "");
+        advice += &format!(" If it is no longer needed, run {command}.");
     }
     let name = format_name(queue.topic, Some(channel));
     Some(Finding::new(
