@@ -659,6 +659,18 @@ pub struct Member {
     pub feature_level: u32,
 }
 
+impl Member {
+    /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
+    /// would miss a member whose disk is full, because it counts only accepted log entries.
+    pub(crate) fn is_running(&self, status: &ClusterStatus) -> bool {
+        let has_replied =
+            |member: &StatusMember| member.id == self.id && member.has_replied_recently();
+        self.id == status.id
+            || is_running(self.heard_ms.map(Duration::from_millis))
+            || status.members.iter().any(has_replied)
+    }
+}
+
 /// The member that a membership change or leadership transfer applied to.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]

@@ -67,6 +67,7 @@ fn what_releases_cite_still_exists() {
         "security.md#rebuild-a-lost-directory",
         "security.md#replace-the-ca",
         "security.md#use-your-own-ca",
+        "topics.md#retire-a-channel-or-topic",
         "upgrading.md",
     ] {
         assert!(has_target("docs/README.md", &index, link), "{link}");

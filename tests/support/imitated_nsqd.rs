@@ -1,4 +1,4 @@
-//! Imitates the queues and the HTTP interface of an nsqd, which registers its names at one member.
+//! Imitates the queues and the HTTP interface of an nsqd, which registers its names at its members.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -40,7 +40,7 @@ pub struct State {
     /// Whether a deletion has removed messages or consumers.
     pub has_lost_something: bool,
     pub has_seen_token: bool,
-    session: Option<FakeNsqd>,
+    sessions: Vec<FakeNsqd>,
     interceptor: Option<Box<Interceptor>>,
 }
 
@@ -73,7 +73,7 @@ impl ImitatedNsqd {
         let (address, http_port) = twin.map_or((address, server.port), |twin| {
             (twin.address.parse().unwrap(), twin.http_port)
         });
-        state.lock().session = Some(FakeNsqd::announce(member_port, address.port(), http_port));
+        state.lock().sessions = vec![FakeNsqd::announce(member_port, address.port(), http_port)];
         state.lock().lookupds = vec![format!("127.0.0.1:{member_port}")];
         for name in names {
             let (topic, channel) = name.split_once('/').unwrap_or((name, ""));
@@ -90,16 +90,30 @@ impl ImitatedNsqd {
 
     /// Opens a new session, and registers all channels again.
     pub fn reconnect(&self, member: &Member) {
+        let session = self.greet(member);
+        self.state().sessions = vec![session];
+    }
+
+    /// Connects to a further member.
+    pub fn add_lookupd(&self, member: &Member) {
+        let session = self.greet(member);
+        let mut state = self.state();
+        state.sessions.push(session);
+        state
+            .lookupds
+            .push(format!("127.0.0.1:{}", member.tcp_port));
+    }
+
+    fn greet(&self, member: &Member) -> FakeNsqd {
         let address: SocketAddr = self.address.parse().unwrap();
         let mut session = FakeNsqd::announce(member.tcp_port, address.port(), self.http_port);
-        let mut state = self.state();
-        for (name, topic) in &state.topics {
+        for (name, topic) in &self.state().topics {
             topic
                 .channels
                 .keys()
                 .for_each(|channel| session.register_with_retry(name, channel));
         }
-        state.session = Some(session);
+        session
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -170,13 +184,13 @@ impl State {
         self.topic(topic).publish(messages);
     }
 
-    /// Closes its session for good.
+    /// Closes its sessions for good.
     pub fn disconnect(&mut self) {
-        self.session = None;
+        self.sessions.clear();
     }
 
     fn tell_member(&mut self, verb: &str, topic: &str, channel: &str) {
-        if let Some(session) = &mut self.session {
+        for session in &mut self.sessions {
             session.command_with_retry(format!("{verb} {topic} {channel}").trim_end());
         }
     }

@@ -18,6 +18,7 @@ pub mod mock_http;
 pub mod nsq_programs;
 pub mod nsqd;
 pub mod proxy;
+pub mod remedies;
 pub mod strace;
 pub mod timing;
 pub mod traffic;

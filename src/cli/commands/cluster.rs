@@ -18,6 +18,7 @@ use serde_json::json;
 
 use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
 use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
+use crate::cli::fleet::lookupds::shares_tcp_address;
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
@@ -204,7 +205,11 @@ async fn move_member(
     }
     let text = format!("{label}: new address {address}\n");
     print_result(output, &response.json, &text)?;
-    suggest_nsqds_update(client, "update --replace").await;
+    suggest_nsqds_update(
+        client,
+        "update --replace --yes once all members are running",
+    )
+    .await;
     Ok(())
 }
 
@@ -236,7 +241,7 @@ async fn add(client: &ClusterClient, output: OutputFormat, args: &AddArgs) -> Re
         text = format!("{label} is a voter\n");
     }
     print_result(output, &response.json, &text)?;
-    suggest_nsqds_update(client, "update").await;
+    suggest_nsqds_update(client, "update --yes once the new member has joined").await;
     Ok(())
 }
 
@@ -322,10 +327,16 @@ async fn replace(
         print_note(&format!(
             "nsqds reconnect to {name} within half a minute: wait for them before you replace another member"
         ));
-    } else if old.name == name {
+        return Ok(());
+    }
+    if old.name == name {
         report_stranded_nsqds(&nsqds, name);
     }
-    suggest_nsqds_update(client, "update --replace before you replace another member").await;
+    suggest_nsqds_update(
+        client,
+        "update --replace --yes before you replace another member",
+    )
+    .await;
     Ok(())
 }
 
@@ -474,14 +485,24 @@ async fn remove(
     let response = request_removal(client, member, force).await?;
     let text = format!("{} was removed\n", member_label(&response.body));
     print_result(output, &response.json, &text)?;
-    suggest_nsqds_update(client, "update --replace").await;
+    suggest_nsqds_update(
+        client,
+        "update --replace --yes once all members are running",
+    )
+    .await;
     Ok(())
 }
 
 /// Tells the user how nsqds learn of a membership change, if there are nsqds. Each nsqd has its own list of members.
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
-    let nsqds = client.all_nsqds().await;
-    if nsqds.is_ok_and(|all| !all.is_empty()) {
+    let (nsqds, members) = tokio::join!(client.all_nsqds(), client.members());
+    // Behind a load balancer, the nsqds need no update, and the command would skip every member.
+    let has_balancer = members.is_ok_and(|WithJson { body: all, .. }| {
+        all.members
+            .iter()
+            .any(|member| shares_tcp_address(member, &all))
+    });
+    if nsqds.is_ok_and(|all| !all.is_empty()) && !has_balancer {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
         ));

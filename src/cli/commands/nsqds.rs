@@ -27,7 +27,7 @@ use crate::cli::client::address::parse_nsqd_address;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::lookupds::{
-    AssignableMembers, LookupdClassifier, drop_command, resolve_lookupd,
+    AssignableMembers, LookupdClassifier, assignable_address, drop_command, resolve_lookupd,
 };
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, select};
@@ -272,7 +272,7 @@ async fn verify_all(
     nsqds: Vec<RegisteredNsqd>,
     members: &AssignableMembers,
 ) -> (Vec<IdentifiedNsqd>, Vec<SkippedNsqd>) {
-    let classifier = LookupdClassifier::new(members.clone()).await;
+    let classifier = LookupdClassifier::new(members.clone(), &[]).await;
     let verify = async |nsqd: RegisteredNsqd| {
         let skip = |error: NsqdError| SkippedNsqd {
             nsqd: nsqd.producer.address(),
@@ -393,21 +393,12 @@ async fn usable_members(
     };
     let mut usable = AssignableMembers::new();
     for member in &response.members {
-        let shares_address = |other: &api::Member| {
-            other.name != member.name && other.tcp_address == member.tcp_address
-        };
-        let reason = match (member.is_running(&status), &member.tcp_address) {
-            // Without a quorum, the list of members may be outdated.
-            _ if response.leader.is_none() => "does not belong to a quorum",
-            (true, Some(_)) if response.members.iter().any(shares_address) => {
-                "does not announce a --broadcast-address of its own"
-            }
-            (true, Some(address)) => {
-                usable.insert(member.name.clone(), address.clone());
+        let reason = match assignable_address(member, &response, &status) {
+            Ok(address) => {
+                usable.insert(member.name.clone(), address.into());
                 continue;
             }
-            (false, _) => "does not respond",
-            (true, None) => "has not reported its address for nsqds",
+            Err(reason) => reason,
         };
         let name = &member.name;
         if require_all {

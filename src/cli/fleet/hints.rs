@@ -11,13 +11,16 @@ use super::Fleet;
 use super::comparison::{Names, contains, format_name, group_names};
 use crate::api::{ChannelGap, PinnedName};
 use crate::cli::client::ClusterClient;
-use crate::cli::output::{format_command, join_some, pluralize, print_note};
+use crate::cli::output::{join_some, pluralize, print_note};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
 
 /// How to make an nsqd register a name that was deleted only from the registry.
 pub(crate) const RECONNECT_ADVICE: &str = "An nsqd registers all its names when it reconnects: restart the nsqd, or restart one \
     of its members and wait 30 seconds.";
+
+/// How to delete a name that may be in use. The command alone would be refused, and with `--force` it would skip its checks.
+pub(crate) const RETIREMENT_GUIDE: &str = "\"Retire a channel or topic\" in docs/topics.md";
 
 pub(crate) const CREATE_ADVICE: &str =
     "To create the channels there, run the command again with --on-nsqds.";
@@ -142,9 +145,8 @@ pub(crate) async fn warn_of_withdrawn(
             None => count_holders(cluster, topic, Some(channel)).await,
         };
         if let Some(nsqds) = describe_holders(holders) {
-            let command = format_command("channel delete", topic, Some(channel), "--on-nsqds");
             print_note(&format!(
-                "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, run {command}, which refuses if messages would be lost."
+                "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, see {RETIREMENT_GUIDE}."
             ));
         }
     }

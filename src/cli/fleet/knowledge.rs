@@ -49,7 +49,7 @@ impl<'a> Knowledge<'a> {
 
     /// What deleting the queues does or may do, as the predicate of a sentence; `None` if it is known to be harmless.
     /// `may_have_queues` says whether an unknown nsqd matters.
-    pub(super) fn harm_of_deletion(
+    pub(crate) fn harm_of_deletion(
         &self,
         may_have_queues: impl Fn(&str) -> bool,
     ) -> Option<String> {

@@ -2,10 +2,12 @@
 
 mod target;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::api::Producer;
+use futures_util::future::join_all;
+
+use crate::api::{ClusterStatus, Member, Members, Producer};
 use crate::cli::output::shell_quote;
 use crate::http_client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::net::address::split_host_port;
@@ -14,6 +16,41 @@ use target::{EntryTarget, MemberAddresses, entry_target};
 
 /// The members that can be assigned to nsqds: each member's name, and its `host:port` for nsqds.
 pub(crate) type AssignableMembers = BTreeMap<String, String>;
+
+/// Returns the address at which a member can be assigned to nsqds, or what keeps it from that.
+pub(crate) fn assignable_address<'a>(
+    member: &'a Member,
+    all: &Members,
+    status: &ClusterStatus,
+) -> Result<&'a str, &'static str> {
+    match (member.is_running(status), &member.tcp_address) {
+        // Without a quorum, the list of members may be outdated.
+        _ if all.leader.is_none() => Err("does not belong to a quorum"),
+        (true, Some(_)) if shares_tcp_address(member, all) => {
+            Err("does not announce a --broadcast-address of its own")
+        }
+        (true, Some(address)) => Ok(address),
+        (false, _) => Err("does not respond"),
+        (true, None) => Err("has not reported its address for nsqds"),
+    }
+}
+
+/// Whether another member announces the same address, as all do behind a load balancer.
+pub(crate) fn shares_tcp_address(member: &Member, all: &Members) -> bool {
+    let is_same =
+        |other: &Member| other.name != member.name && other.tcp_address == member.tcp_address;
+    member.tcp_address.is_some() && all.members.iter().any(is_same)
+}
+
+/// Whether an nsqd neither is connected to a member, nor has it among its lookupds.
+pub(crate) fn lacks_member(
+    member: &str,
+    connected: &BTreeSet<String>,
+    lookupds: &[LookupdEntry],
+) -> bool {
+    let mut listed = lookupds.iter().flat_map(|entry| &entry.member);
+    !connected.contains(member) && !listed.any(|name| name == member)
+}
 
 /// A lookupd in the list of an nsqd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,13 +74,16 @@ pub(crate) struct LookupdClassifier {
 }
 
 impl LookupdClassifier {
-    /// Resolves the addresses of the members, since nsqds can have other names for them.
-    pub(crate) async fn new(members: AssignableMembers) -> LookupdClassifier {
-        let mut addresses = MemberAddresses::new();
+    /// Resolves the addresses of the members, since nsqds can have other names for them. `other_ports` has the `host:port`
+    /// at which members serve HTTP or their peers.
+    pub(crate) async fn new(members: AssignableMembers, other_ports: &[&str]) -> LookupdClassifier {
+        let mut addresses = MemberAddresses::default();
         for (name, address) in &members {
             let resolved = resolve_lookupd(address).await.unwrap_or_default();
-            addresses.insert(name.clone(), resolved);
+            addresses.for_nsqds.insert(name.clone(), resolved);
         }
+        let resolved = join_all(other_ports.iter().copied().map(resolve_lookupd)).await;
+        addresses.other_ports = resolved.into_iter().flatten().flatten().collect();
         LookupdClassifier { members, addresses }
     }
 

@@ -6,6 +6,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::remedies::follow_advice;
 use crate::support::{assert_contains, free_port, http, wait_until};
 
 fn configured_lookupds(nsqd: &NsqProcess) -> Vec<String> {
@@ -53,6 +54,39 @@ fn running_nsqds_get_the_members_that_they_lack() {
     run_nsqds(&["update", "--members=2", "--yes"]);
     assert_eq!(configured_lookupds(&nsqd).len(), 2);
     run_cli(&ports, &["nsqds", "update", "nsqd9:4150"]).expect_code(5);
+}
+
+#[test]
+fn the_updates_that_doctor_advises_work_as_printed() {
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
+    let cluster = Cluster::start(3, &["--repair-channels=on"]);
+    let (ports, dir) = (cluster.http_ports(), tempfile::tempdir().unwrap());
+    let gone = free_port();
+    // The HTTP port of a member is no lookupd at all.
+    let lookupds = [cluster.members[0].tcp_port, gone, ports[1]];
+    let nsqd = NsqProcess::nsqd(&program, dir.path(), &lookupds);
+    nsqd.create_channel("orders", "billing");
+    cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
+    wait_until("doctor advises the update", || {
+        run_cli(&ports, &["doctor"]).stdout.contains("--drop")
+    });
+    let drop = format!(
+        "nsqds update --drop=127.0.0.1:{gone} --yes 127.0.0.1:{}",
+        nsqd.tcp_port
+    );
+    assert_eq!(
+        follow_advice(&ports, "", |_| 0),
+        ["nsqds update --yes", &drop]
+    );
+    run_cli(&ports, &["doctor"]).expect_stdout(0, "nothing is wrong");
+
+    // The note about an unused member has the same command.
+    run_cli(&ports, &["nsqds", "update", "--members=2", "--yes"]).expect_code(0);
+    run_cli(&ports, &["doctor"]).expect_stderr(0, "run raftlookupd nsqds update --yes\n");
+    run_cli(&ports, &["nsqds", "update", "--yes"]).expect_stderr(0, "updated ");
+    assert!(!run_cli(&ports, &["doctor"]).stderr.contains("nsqds update"));
 }
 
 /// Each nsqd is watched for five seconds after it has dropped the address.

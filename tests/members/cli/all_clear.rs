@@ -6,6 +6,7 @@
 //! - A channel that misses nothing is not said to miss anything, and only the released errors change the exit status.
 //! - No deletion is advised while something unseen may have the topic.
 //! - `queues` and /coverage, which the web UI shows, find the same incomplete channels.
+//! - Each command that `doctor` prints succeeds, ends its finding, and destroys no message.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
+use crate::support::remedies::{follow_advice, sentences_of};
 use crate::support::{http, mock_http, wait_until};
 
 const THREADS: usize = 6;
@@ -98,7 +100,7 @@ struct Site {
     cluster: Cluster,
     /// The nsqds of `orders`.
     nsqds: Vec<ImitatedNsqd>,
-    _other_nsqd: ImitatedNsqd,
+    other_nsqd: ImitatedNsqd,
     /// The durable channels of `orders`.
     channels: BTreeSet<&'static str>,
     /// Each with the index of the nsqd that it was aimed at.
@@ -121,7 +123,8 @@ fn run_seed(seed: u64) {
     if !faults.is_empty() && seed >= SEEDS_PER_ROUND {
         faults.extend((0..random.below(4)).map(|_| random.pick(&FAULTS)));
     }
-    let site = Site::new(&faults, &mut random);
+    let is_spread = faults.is_empty() && seed.is_multiple_of(2);
+    let site = Site::new(&faults, is_spread, &mut random);
     let command = random.pick(&["doctor", "doctor orders"]);
     let (text, json) = std::thread::scope(|scope| {
         let text = scope.spawn(|| site.run(command));
@@ -188,24 +191,67 @@ fn run_seed(seed: u64) {
         );
     } else if site.proxy.failing_path.is_none() {
         site.assert_views_agree(&context);
+        site.assert_remedies_work(&mut random, &context);
     }
 }
 
-/// The errors and the warnings, in the form of the warnings.
-fn sentences_of(result: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap().to_string();
-    let errors = result["findings"].as_array().unwrap().iter().map(|error| {
-        let [about, problem, kind] = ["about", "problem", "kind"].map(|field| text(&error[field]));
-        format!("{about}: {problem} ({kind})")
-    });
-    errors
-        .chain(result["warnings"].as_array().unwrap().iter().map(text))
-        .collect()
+#[test]
+fn every_command_that_is_advised_for_a_name_works_as_printed() {
+    // Only those of these channels that have no messages or consumers can be deleted without --force.
+    let names = [
+        "-t#ephemeral/used",
+        "-t/-empty",
+        "-t/full",
+        "-t/read",
+        "-unlisted/empty",
+        "busy/full",
+        "-waiting",
+    ];
+    for is_first in [true, false] {
+        let member = Member::start_single(&[]);
+        let nsqd = ImitatedNsqd::start(&member, &names);
+        nsqd.state().publish("-waiting", 1);
+        nsqd.state().publish("busy", 1);
+        nsqd.state().channel("-t", "full").depth = 1;
+        nsqd.state().channel("-t", "read").consumers = 1;
+        for target in [
+            "/channel/create?topic=-t%23ephemeral&channel=leftover",
+            "/channel/delete?topic=-t&channel=-empty",
+            "/channel/delete?topic=-t&channel=full",
+            "/channel/delete?topic=-t&channel=read",
+            "/topic/delete?topic=-unlisted",
+            "/topic/delete?topic=busy",
+            "/declare?set=shop&topic=gone&channel=work",
+            "/channel/delete?topic=gone&channel=work",
+        ] {
+            member.post_with_retry(target);
+        }
+        let choose = |count: usize| if is_first { 0 } else { count - 1 };
+        // Before it prunes a name, the operator removes it from the file.
+        let topics = format!(
+            "set = 'shop'\n[topics]\n-waiting = ['work']\n{}",
+            if is_first { "gone = ['work']" } else { "" }
+        );
+        let followed = follow_advice(&[member.http_port], &topics, choose);
+        for name in [
+            "-- -t -empty",
+            "-- -unlisted",
+            "'-t#ephemeral' leftover",
+            "FILE",
+        ] {
+            assert!(
+                followed.iter().any(|command| command.contains(name)),
+                "{name}: {followed:?}"
+            );
+        }
+        assert!(!nsqd.state().has_lost_something);
+    }
 }
 
 impl Site {
-    fn new(faults: &[Fault], random: &mut Random) -> Site {
-        let size = if faults.contains(&Fault::DeadMember) {
+    /// With `is_spread`, the nsqds run on the machine of the first member, and also connect to two others.
+    fn new(faults: &[Fault], is_spread: bool, random: &mut Random) -> Site {
+        let size = if is_spread || faults.contains(&Fault::DeadMember) {
             3
         } else {
             1
@@ -220,9 +266,9 @@ impl Site {
         let member = &cluster.members[0];
         member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
         member.post_with_retry("/declare?set=shop&topic=later&channel=work");
-        wait_until("the member has reported its address", || {
-            member.get_with_retry("/cluster/members").json()["members"][0]["tcp_address"]
-                .is_string()
+        wait_until("the members have reported their addresses", || {
+            let listed = member.get_with_retry("/cluster/members").json();
+            (0..size).all(|index| listed["members"][index]["tcp_address"].is_string())
         });
         let nsqds = (0..random.between(2, 4)).map(|_| {
             let optional = ["mails/send", "orders/tail#ephemeral", "tmp#ephemeral/work"];
@@ -232,12 +278,17 @@ impl Site {
         });
         let mut site = Site {
             nsqds: nsqds.collect(),
-            _other_nsqd: ImitatedNsqd::start(member, &["mails/send"]),
+            other_nsqd: ImitatedNsqd::start(member, &["mails/send"]),
             cluster,
             channels: ["billing", "audit"].into(),
             faults: Vec::new(),
             proxy: Proxy::default(),
         };
+        site.nsqds[0].state().create("prices#ephemeral", "");
+        site.nsqds[0].state().publish("prices#ephemeral", 1);
+        if is_spread {
+            site.spread();
+        }
         for fault in faults {
             // The first nsqd stays reachable and listed, so that the topic always has one.
             let index = 1 + random.index(site.nsqds.len() - 1);
@@ -247,6 +298,18 @@ impl Site {
             }
         }
         site
+    }
+
+    fn spread(&mut self) {
+        for member in &self.cluster.members[1..] {
+            for nsqd in self.nsqds.iter().chain([&self.other_nsqd]) {
+                nsqd.add_lookupd(member);
+            }
+            self.proxy.distant_ports.push(member.http_port);
+        }
+        wait_until("the cluster is healthy", || {
+            run_cli(&self.cluster.http_ports(), &["status"]).code == Some(0)
+        });
     }
 
     fn member(&self) -> &Member {
@@ -281,8 +344,8 @@ impl Site {
                 }
             }
             Fault::UndeclaredChannel => {
-                self.channels.insert("fraud");
-                nsqd.state().create("orders", "fraud");
+                self.channels.insert("-fraud");
+                nsqd.state().create("orders", "-fraud");
             }
             Fault::ChannelOnNoNsqd => {
                 self.channels.insert("old");
@@ -391,6 +454,20 @@ impl Site {
         expected
     }
 
+    fn assert_remedies_work(&self, random: &mut Random, context: &str) {
+        let channels = Vec::from_iter(&self.channels);
+        let topics = format!("set = 'shop'\n[topics]\nlater = ['work']\norders = {channels:?}");
+        let is_missed = |channel: &&str| !self.nsqds_without(channel).is_empty();
+        let has_remedy = self.channels.iter().any(is_missed);
+        let followed = follow_advice(&self.cluster.http_ports(), &topics, |count| {
+            random.index(count)
+        });
+        assert_eq!(!followed.is_empty(), has_remedy, "{followed:?}: {context}");
+        for nsqd in &self.nsqds {
+            assert!(!nsqd.state().has_lost_something, "{followed:?}: {context}");
+        }
+    }
+
     fn assert_views_agree(&self, context: &str) {
         let result = self
             .run("queues orders --output=json")
@@ -420,6 +497,8 @@ impl Site {
 #[derive(Debug, Clone, Default)]
 struct Proxy {
     hidden_http_ports: Vec<Value>,
+    /// The members that see the nsqds come from their machine's address, for which 127.0.0.2 stands.
+    distant_ports: Vec<u16>,
     failing_path: Option<&'static str>,
     hangs: bool,
     has_failed: Arc<AtomicBool>,
@@ -451,6 +530,11 @@ impl Proxy {
         };
         if let Some(nsqds) = list {
             for nsqd in nsqds.iter_mut() {
+                if self.distant_ports.contains(&port) && path == "/nsqds" {
+                    let sources = nsqd["connections"].to_string();
+                    nsqd["connections"] =
+                        sources.replace("127.0.0.1", "127.0.0.2").parse().unwrap();
+                }
                 nsqd["hidden"] = json!(self.hidden_http_ports.contains(&nsqd["http_port"]));
             }
             nsqds.retain(|nsqd| nsqd["hidden"] == false || target.contains("hidden=true"));

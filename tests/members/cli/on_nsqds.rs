@@ -467,7 +467,7 @@ fn an_import_names_every_unlisted_nsqd_and_warns_before_it_spreads_a_channel() {
 }
 
 #[test]
-fn a_withdrawn_channel_that_nsqds_keep_is_named_with_the_command_that_deletes_it() {
+fn a_withdrawn_channel_that_nsqds_keep_is_named_with_the_way_to_retire_it() {
     for flags in ["--prune", "--prune --on-nsqds", "--prune --dry-run"] {
         let (member, apply) = start();
         let nsqd = ImitatedNsqd::start(
@@ -486,8 +486,9 @@ fn a_withdrawn_channel_that_nsqds_keep_is_named_with_the_command_that_deletes_it
         }
         let notes = member
             .cli(&format!("{apply} {flags}"))
-            .expect_stderr(0, DELETE)
+            .expect_stderr(0, "orders/old remains on 1 nsqd")
             .stderr;
+        assert!(notes.contains("Retire a channel or topic"), "{notes}");
         assert_eq!(notes.matches("warning").count(), 1, "{notes}");
         assert!(!nsqd.was_changed());
     }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{MemberHealth, Problem, Role, human_duration, is_running};
+use raftlookupd_raft::health::{MemberHealth, Problem, Role, human_duration};
 use raftlookupd_raft::member_choice::{AmbiguousMember, find_member_id};
 
-use crate::api::{ClusterHealth, ClusterStatus, Member, MemberAlarm, Members, StatusMember};
+use crate::api::{ClusterHealth, Member, MemberAlarm, Members};
 use crate::cli::client::views::CombinedView;
 use crate::cli::output::{format_table, shell_quote};
 use crate::config::DEFAULT_PEER_PORT;
@@ -30,16 +30,6 @@ pub(super) fn client_port_warning(members: &[Member], address: &str) -> Option<S
 }
 
 impl Member {
-    /// Whether the member's process responds to the leader, or to the member with this status. The leader's report alone
-    /// would miss a member whose disk is full, because it counts only accepted log entries.
-    pub(crate) fn is_running(&self, status: &ClusterStatus) -> bool {
-        let has_replied =
-            |member: &StatusMember| member.id == self.id && member.has_replied_recently();
-        self.id == status.id
-            || is_running(self.heard_ms.map(Duration::from_millis))
-            || status.members.iter().any(has_replied)
-    }
-
     /// The member's peer address; `None` for a single member that does not listen for peers.
     pub(super) fn dialable_address(&self) -> Option<&str> {
         Some(&*self.peer_address).filter(|address| !address.ends_with(":0"))
@@ -270,6 +260,7 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{ClusterStatus, StatusMember};
 
     fn members(text: &str) -> Members {
         let members = text.split(", ").zip(1..).map(|(text, id)| {

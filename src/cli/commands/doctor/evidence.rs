@@ -6,7 +6,7 @@ use std::mem::Discriminant;
 use raftlookupd_raft::health::Problem;
 
 use crate::api::{Producer, RegisteredNsqd, RepairStatus};
-use crate::cli::fleet::lookupds::LookupdEntry;
+use crate::cli::fleet::lookupds::{LookupdEntry, lacks_member};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::net::address::{is_loopback_host, split_host_port};
 
@@ -21,6 +21,10 @@ pub(super) struct Evidence {
     pub(super) nsqds: Vec<SurveyedNsqd>,
     /// The same for the nsqds that lookups omit.
     pub(super) hidden: Vec<RegisteredNsqd>,
+    /// The members that `nsqds update` can give to an nsqd.
+    pub(super) assignable_members: BTreeSet<String>,
+    /// Whether the cluster has not heard from one of its members lately.
+    pub(super) has_stopped_member: bool,
     /// The checks outside the survey that could not run.
     pub(super) skipped_checks: Vec<SkippedCheck>,
 }
@@ -114,6 +118,22 @@ impl Evidence {
         self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 
+    /// Whether a member is down, or may just have stopped.
+    pub(super) fn may_have_stopped_member(&self) -> bool {
+        let has_silent_endpoint = self.reports().count() < self.members.len();
+        self.has_stopped_member || has_silent_endpoint && !self.unreached_members().is_empty()
+    }
+
+    /// Whether the nsqd lacks this member, and `nsqds update` would add it.
+    pub(super) fn would_add(&self, member: &str, nsqd: &SurveyedNsqd) -> bool {
+        // An nsqd whose list is unknown cannot be changed either.
+        self.assignable_members.contains(member)
+            && !nsqd.lookupds.is_empty()
+            // After its restart, a member still has a record of the nsqds that know it by another name.
+            && !nsqd.absent_members.iter().any(|absent| absent == member)
+            && lacks_member(member, &nsqd.members, &nsqd.lookupds)
+    }
+
     /// The members without nsqds, if others have some. This is not a finding: two members are enough for an nsqd.
     pub(super) fn unused_members(&self) -> Vec<&str> {
         // With a topic, the nsqds of other topics were not surveyed.
@@ -179,7 +199,7 @@ impl MemberReport {
     }
 }
 
-fn has_loopback_host(address: &str) -> bool {
+pub(super) fn has_loopback_host(address: &str) -> bool {
     split_host_port(address).is_ok_and(|(host, _)| is_loopback_host(host))
 }
 
@@ -201,6 +221,10 @@ pub(super) struct SurveyedNsqd {
     pub(super) members: BTreeSet<String>,
     /// The members that the nsqd does not reach over loopback, and that therefore probably run on another machine.
     pub(super) remote_members: BTreeSet<String>,
+    /// The members that have a record of it, but have lost its connection.
+    pub(super) absent_members: Vec<String>,
+    /// How many sessions it has beyond the first at each member.
+    pub(super) surplus_sessions: usize,
     /// Whether the connections cannot all belong to one nsqd.
     pub(super) is_address_shared: bool,
     /// Where the connections come from.
@@ -216,8 +240,7 @@ impl SurveyedNsqd {
         self.producer.address()
     }
 
-    /// Whether each member to which the nsqd is connected is recognized among its lookupds. Otherwise, any other entry
-    /// may lead to a member: through a proxy or a Service, or by a name that only the nsqd can resolve.
+    /// Whether each member to which the nsqd is connected is recognized among its lookupds.
     pub(super) fn has_entry_for_each_member(&self) -> bool {
         self.members.iter().all(|member| {
             let mut recognized = self.lookupds.iter().flat_map(|entry| &entry.member);

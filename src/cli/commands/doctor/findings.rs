@@ -1,5 +1,6 @@
 //! Evaluates what `raftlookupd doctor` has collected. Each module has the checks of one subject. PURE.
 
+mod lookupds;
 mod members;
 mod names;
 mod nsqds;
@@ -64,6 +65,7 @@ pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     names::check(evidence, &mut findings);
     nsqds::check(evidence, &mut findings);
     repairs::check(evidence, &mut findings);
+    lookupds::check(evidence, &mut findings);
     queues::check(evidence, &mut findings);
     unchecked::check(evidence, &mut findings);
     findings
@@ -88,6 +90,7 @@ mod tests {
     use crate::cli::commands::doctor::evidence::{
         ChannelsError, MemberReport, ProbeResult, SurveyedMember, SurveyedNsqd,
     };
+    use crate::cli::commands::doctor::notes::collect_notes;
     use crate::cli::fleet::lookupds::LookupdEntry;
     use crate::nsqd::client::stats::NsqdStats;
 
@@ -221,6 +224,8 @@ mod tests {
         // a has the ports of its nsqlookupd, and b does not have them yet.
         let mut evidence = healthy_evidence();
         evidence.nsqds[0].members = ["a".into()].into();
+        evidence.nsqds[0].lookupds = vec![LookupdEntry::default()];
+        evidence.assignable_members = ["a".into(), "b".into()].into();
         hide_nsqd(&mut evidence, &[], &["c"]);
         report_of(&mut evidence, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
         let b = report_of(&mut evidence, 1);
@@ -311,13 +316,44 @@ mod tests {
     }
 
     #[test]
-    fn nsqd_registration_problems_are_found() {
-        assert_finds(&[Kind::OneMember], |evidence| {
-            assert!(evidence.unused_members().is_empty());
+    fn an_update_is_advised_only_if_it_would_add_a_member() {
+        let entry = |member: &str| LookupdEntry {
+            member: Some(member.into()),
+            ..LookupdEntry::default()
+        };
+        for (assignable, listed, is_advised) in [
+            (&["a", "b"][..], &["a"][..], true),
+            // b has just restarted.
+            (&["a", "b"], &["a", "b"], false),
+            // b is down, or all members announce a load balancer.
+            (&["a"], &["a"], false),
+            (&[], &["a"], false),
+            // The nsqd could not be asked.
+            (&["a", "b"], &[], false),
+        ] {
+            let mut evidence = healthy_evidence();
+            evidence.assignable_members = assignable.iter().map(ToString::to_string).collect();
             evidence.nsqds[0].members.remove("b");
-            assert_eq!(evidence.unused_members(), ["b"]);
+            evidence.nsqds[0].lookupds = listed.iter().copied().map(entry).collect();
+            hide_nsqd(&mut evidence, &[], &["c"]);
+            let advises = |finding: &Finding| finding.advice.contains("nsqds update");
+            let advice = Vec::from_iter(diagnose(&evidence).iter().map(advises));
+            assert_eq!(advice, [is_advised, !assignable.is_empty()], "{listed:?}");
+            let notes = |evidence: &Evidence| collect_notes(evidence, false).concat().concat();
+            assert!(notes(&evidence).contains("no nsqd is connected to b"));
+            assert_eq!(notes(&evidence).contains("nsqds update"), is_advised);
+            // b has just restarted, and the nsqd knows it by an alias.
+            evidence.nsqds[0].absent_members = vec!["b".into()];
+            assert!(!notes(&evidence).contains("nsqds update"));
             evidence.survey.topic = Some("orders".into());
             assert!(evidence.unused_members().is_empty());
+        }
+    }
+
+    #[test]
+    fn nsqd_registration_problems_are_found() {
+        assert_finds(&[Kind::OneMember], |evidence| {
+            evidence.nsqds[0].members.remove("b");
         });
         assert_finds(&[Kind::NoMember], |evidence| {
             evidence.nsqds[0].members = BTreeSet::new();

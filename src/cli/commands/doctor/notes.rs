@@ -19,14 +19,25 @@ pub(super) fn collect_notes(evidence: &Evidence, has_errors: bool) -> Vec<Vec<St
     let mut notes = vec![refusals.collect(), Vec::from_iter(repair_note(evidence))];
     if !has_errors {
         notes.push(tombstone_notes(evidence));
-        let unused = evidence.unused_members().join(" or ");
-        if !unused.is_empty() {
-            notes.push(vec![format!(
-                "no nsqd is connected to {unused}; to use every member, run raftlookupd nsqds update"
-            )]);
-        }
+        notes.push(Vec::from_iter(unused_members_note(evidence)));
     }
     notes
+}
+
+fn unused_members_note(evidence: &Evidence) -> Option<String> {
+    let unused = evidence.unused_members();
+    let can_be_added = |member: &&str| {
+        evidence
+            .nsqds
+            .iter()
+            .any(|nsqd| evidence.would_add(member, nsqd))
+    };
+    let advice = if unused.iter().all(can_be_added) {
+        "; to use every member, run raftlookupd nsqds update --yes"
+    } else {
+        ""
+    };
+    (!unused.is_empty()).then(|| format!("no nsqd is connected to {}{advice}", unused.join(" or ")))
 }
 
 /// Says what the members have not checked, or that repairs are off.

@@ -69,14 +69,10 @@ pub(super) async fn survey_and_probe(
 /// Finds out where the lookupds of the probed nsqds lead. Most nsqds have the same list, and a dead entry takes seconds, so
 /// each list is checked once.
 pub(super) async fn classify_lookupds(
-    fleet: &Fleet<'_>,
+    classifier: &LookupdClassifier,
     probes: &BTreeMap<String, Probe>,
 ) -> Result<BTreeMap<LookupdList, Vec<LookupdEntry>>, String> {
     let lists = BTreeSet::from_iter(probes.values().flat_map(|probe| &probe.lookupds).flatten());
-    if lists.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    let classifier = lookupd_classifier(fleet).await?;
     let classify = async |list: &LookupdList| {
         (
             list.clone(),
@@ -93,21 +89,6 @@ pub(super) async fn classify_lookupds(
     classified
         .map(BTreeMap::from_iter)
         .map_err(|_| format!("that takes more than {VISITS_TIMEOUT:?}"))
-}
-
-/// Fails unless all members' addresses are known, or a member that is down would pass for a former one.
-async fn lookupd_classifier(fleet: &Fleet<'_>) -> Result<LookupdClassifier, String> {
-    let listed = fleet.cluster.members().await;
-    let listed = listed.map_err(|error| format!("the members cannot be listed: {error}"))?;
-    let addresses = listed
-        .body
-        .members
-        .into_iter()
-        .map(|member| match member.tcp_address {
-            Some(address) => Ok((member.name, address)),
-            None => Err(format!("{} has not reported its address", member.name)),
-        });
-    Ok(LookupdClassifier::new(addresses.collect::<Result<_, _>>()?).await)
 }
 
 /// Connects as a consumer would.

@@ -12,6 +12,7 @@ use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::Fleet;
+use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address};
 use crate::cli::fleet::shared_address::is_address_shared;
 use crate::cli::fleet::survey::Scope;
 use crate::error::{CliError, FailureKind};
@@ -38,12 +39,8 @@ pub(super) async fn collect_evidence(
     let (registered, surveyed) = list_nsqds(&client, &responding, &mut evidence).await;
 
     // The survey does not wait again for the endpoints that are silent.
-    let client = client.with_endpoints(
-        responding
-            .into_iter()
-            .map(|(endpoint, _)| endpoint)
-            .collect(),
-    );
+    let endpoints = responding.iter().map(|(endpoint, _)| endpoint.clone());
+    let client = client.with_endpoints(endpoints.collect());
     let scope = Scope {
         nsqds: &registered,
         // Some member's list of nsqds is missing.
@@ -60,12 +57,17 @@ pub(super) async fn collect_evidence(
         .await
         .map_err(|error| survey_error(&[error]))?;
 
-    let lookupds = classify_lookupds(&fleet, &probes)
-        .await
-        .unwrap_or_else(|reason| {
-            evidence.skip("cluster", "the nsqds' lookupds", reason);
-            BTreeMap::new()
-        });
+    let classified = async {
+        if registered.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let classifier = list_members(&client, &responding, &mut evidence).await?;
+        classify_lookupds(&classifier, &probes).await
+    };
+    let lookupds = classified.await.unwrap_or_else(|reason| {
+        evidence.skip("cluster", "the nsqds' lookupds", reason);
+        BTreeMap::new()
+    });
 
     for (registered, mut nsqd) in registered.into_iter().zip(surveyed) {
         if !survey.registry.may_concern(&nsqd.address(), topic) {
@@ -85,6 +87,8 @@ pub(super) async fn collect_evidence(
         }
         let addresses = list.as_ref().map(|list| &*list.addresses);
         nsqd.is_address_shared = is_address_shared(&registered, addresses);
+        nsqd.surplus_sessions = registered.count_surplus_sessions();
+        nsqd.absent_members = registered.absent_members;
         nsqd.lookupds = list
             .and_then(|list| lookupds.get(&list).cloned())
             .unwrap_or_default();
@@ -181,6 +185,40 @@ async fn list_nsqds(
         }
     }
     nsqds.into_values().unzip()
+}
+
+/// Records which members can be given to nsqds, and returns what recognizes the members in an nsqd's list. Fails if the
+/// address of a running member is unknown, because that member would pass for another lookupd.
+async fn list_members(
+    client: &ClusterClient,
+    responding: &[(Address, ClusterStatus)],
+    evidence: &mut Evidence,
+) -> Result<LookupdClassifier, String> {
+    let listed = client.members().await;
+    let listed = listed
+        .map_err(|error| format!("the members cannot be listed: {error}"))?
+        .body;
+    let (mut addresses, mut other_ports) = (BTreeMap::new(), Vec::new());
+    for member in &listed.members {
+        let name = &member.name;
+        let statuses = || responding.iter().map(|(_, status)| status);
+        let is_running = statuses().any(|status| member.is_running(status));
+        evidence.has_stopped_member |= !is_running;
+        if statuses().any(|status| assignable_address(member, &listed, status).is_ok()) {
+            evidence.assignable_members.insert(name.clone());
+        }
+        if let Some(address) = &member.tcp_address {
+            addresses.insert(name.clone(), address.clone());
+        } else if is_running {
+            return Err(format!("{name} has not reported its address"));
+        }
+        other_ports.push(&*member.peer_address);
+    }
+    for (endpoint, status) in responding {
+        other_ports.push(endpoint.host_port());
+        other_ports.extend(status.http_address.as_deref());
+    }
+    Ok(LookupdClassifier::new(addresses, &other_ports).await)
 }
 
 /// Records where an nsqd is connected. Each member knows only its own connections.

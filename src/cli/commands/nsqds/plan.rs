@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cli::fleet::lookupds::{AssignableMembers, LookupdEntry};
+use crate::cli::fleet::lookupds::{AssignableMembers, LookupdEntry, lacks_member};
 
 /// The options of an update.
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +138,7 @@ fn rebalance_once<'a>(
 fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions<'_>) -> ListChange {
     let missing = chosen
         .iter()
-        .filter(|name| !nsqd.connected.contains(**name) && !nsqd.has_in_list(name));
+        .filter(|name| lacks_member(name, &nsqd.connected, &nsqd.lookupds));
     // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
     let all_connections_match = nsqd.connected.iter().all(|name| nsqd.has_in_list(name));
     let is_surplus = |entry: &&LookupdEntry| match &entry.member {

@@ -8,6 +8,7 @@
 //! | a name with several addresses | the nsqd is connected to any one of them |
 //! | a name without an address | the nsqd's network may know it, so it is only certain if the command runs there |
 //! | an address that several members announce | it leads to a load balancer |
+//! | another port of a member | it is a mistake, but no other lookupd |
 //! | a loopback address | it means the nsqd's machine, so it is only certain if the command runs there |
 //! | an unspecified or link-local address | its meaning depends on the machine, and the command does not dial it |
 
@@ -17,8 +18,14 @@ use std::net::SocketAddr;
 use crate::net::address::is_loopback;
 use crate::nsqd::client::is_unusable;
 
-/// What the address of each member resolves to on this machine, by the member's name.
-pub(super) type MemberAddresses = BTreeMap<String, Vec<SocketAddr>>;
+/// What the addresses of the members resolve to on this machine.
+#[derive(Debug, Default)]
+pub(super) struct MemberAddresses {
+    /// By the member's name.
+    pub(super) for_nsqds: BTreeMap<String, Vec<SocketAddr>>,
+    /// Those for HTTP and for peers.
+    pub(super) other_ports: Vec<SocketAddr>,
+}
 
 /// Where an entry leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,8 +54,16 @@ pub(super) fn entry_target(
     if is_unusable(address.ip()) || (is_loopback(address.ip()) && !is_local) {
         return EntryTarget::Uncertain;
     }
-    let mut owners = members.iter().filter(|(_, own)| own.contains(&address));
+    // Loopback leads to a member on this machine, whichever address that member announces.
+    let is_other_port = |own: &SocketAddr| {
+        *own == address || own.port() == address.port() && is_loopback(address.ip())
+    };
+    let mut owners = members
+        .for_nsqds
+        .iter()
+        .filter(|(_, own)| own.contains(&address));
     match (owners.next(), owners.next()) {
+        (None, _) if members.other_ports.iter().any(is_other_port) => EntryTarget::Uncertain,
         (None, _) => EntryTarget::Foreign(address),
         (Some((name, _)), None) => EntryTarget::Member(name.clone()),
         (Some(_), Some(_)) => EntryTarget::Uncertain,
@@ -74,13 +89,19 @@ mod tests {
             ("d", "10.0.0.9:4160"),
         ];
         let members = members.map(|(name, text)| (name.to_string(), addresses(text)));
-        let members = MemberAddresses::from(members);
+        let members = MemberAddresses {
+            for_nsqds: members.into(),
+            other_ports: addresses("10.0.0.1:4161"),
+        };
         let member = |name: &str| EntryTarget::Member(name.into());
         let foreign = |text| EntryTarget::Foreign(addresses(text)[0]);
         for (resolved, is_local, expected) in [
             ("10.0.0.1:4160", false, member("a")),
             ("[fd00::1]:4160", false, member("a")),
             ("10.0.0.1:5160", false, foreign("10.0.0.1:5160")),
+            ("10.0.0.1:4161", false, EntryTarget::Uncertain),
+            ("127.0.0.1:4161", true, EntryTarget::Uncertain),
+            ("10.0.0.2:4161", false, foreign("10.0.0.2:4161")),
             ("", true, EntryTarget::Unresolved),
             ("", false, EntryTarget::Uncertain),
             ("10.0.0.1:4160 10.0.0.2:4160", true, EntryTarget::Uncertain),

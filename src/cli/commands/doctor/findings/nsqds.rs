@@ -52,8 +52,10 @@ fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
     );
     let advice = if evidence.is_swapping() {
         "If the nsqd is still running, start that member, or swap its machine back."
+    } else if evidence.assignable_members.is_empty() {
+        "If the nsqd is still running, start that member."
     } else {
-        "If the nsqd is still running, run raftlookupd nsqds update to connect it to the other members."
+        "If the nsqd is still running, start that member, or run raftlookupd nsqds update --yes, which connects it to the others."
     };
     Some(Finding::new(Kind::Hidden, &address, problem, advice))
 }
@@ -148,9 +150,17 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
         && evidence.needs_second_member(nsqd)
     {
         let problem = format!("is registered only at {member}");
-        let advice = "If this member fails, the nsqd cannot register new topics. Start any member that is down. \
-                      Otherwise, give the nsqd a second --lookupd-tcp-address, or run raftlookupd nsqds update. If the nsqd uses a load balancer, make \
-                      its name the --broadcast-address of every member.";
-        add(Kind::OneMember, problem, advice);
+        let mut members = evidence.assignable_members.iter();
+        let remedy = if members.any(|member| evidence.would_add(member, nsqd)) {
+            "Give it a --lookupd-tcp-address for each member. To do so without a restart, run raftlookupd nsqds update --yes."
+        } else {
+            "Start any member that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd \
+             has a --lookupd-tcp-address for each member, and can reach it."
+        };
+        let advice = format!(
+            "If this member fails, the nsqd cannot register new topics. {remedy} If the nsqd uses a load balancer, make its \
+             name the --broadcast-address of every member instead."
+        );
+        add(Kind::OneMember, problem, &advice);
     }
 }

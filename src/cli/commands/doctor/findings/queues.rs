@@ -1,16 +1,15 @@
-//! Evaluates what only the nsqds know: their queues, and their lists of lookupds. PURE.
+//! Evaluates what only the nsqds know: their queues. PURE.
 //!
 //! A problem is an error if messages miss a declared channel, or no consumer can find them. The others are warnings.
 
-use std::collections::BTreeMap;
+use raftlookupd_raft::storage::registry::values::is_ephemeral;
 
 use super::Finding;
-use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd};
+use crate::cli::commands::doctor::evidence::Evidence;
 use crate::cli::commands::doctor::kind::Kind;
 use crate::cli::fleet::comparison::{Names, Queue, QueueProblem, format_name};
 use crate::cli::fleet::delivery::Delivery;
-use crate::cli::fleet::hints::RECONNECT_ADVICE;
-use crate::cli::fleet::lookupds::drop_command;
+use crate::cli::fleet::hints::{RECONNECT_ADVICE, RETIREMENT_GUIDE};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::output::{format_command, join_some, pluralize};
 use crate::nsqd::client::shorten;
@@ -21,10 +20,6 @@ const PAUSED_TOPIC_ADVICE: &str = "If that is not intended, first create any cha
     messages. Then unpause it in nsqadmin.";
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
-    // The address of a machine that is being swapped is dead only for a moment.
-    if !evidence.is_swapping() {
-        findings.extend(check_lookupds(&evidence.nsqds));
-    }
     let survey = &evidence.survey;
     for (nsqd, stats) in &survey.reports {
         findings.extend(check_health(nsqd, stats));
@@ -32,11 +27,23 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     // An nsqd that was not seen may have messages or consumers for any name, whatever it has registered. A member that
     // cannot commit is the only one that knows of its new nsqds.
     let may_delete = survey.has_seen_everything() && evidence.unreached_members().is_empty();
-    for queue in survey.queues() {
-        findings.extend(check_changing_channel(&queue));
-        findings.extend(check_leftover_channel(&queue, may_delete));
-        findings.extend(check_incomplete_channel(&queue, survey));
-        check_queue(&queue, evidence.has_repairs(), may_delete, findings);
+    for of_topic in survey
+        .queues()
+        .chunk_by(|one, next| one.topic == next.topic)
+    {
+        for queue in of_topic {
+            findings.extend(check_changing_channel(queue));
+            findings.extend(check_leftover_channel(queue, may_delete));
+            findings.extend(check_incomplete_channel(queue, survey));
+            let retirement = (may_delete && !queue.problems.is_empty())
+                .then(|| retirement_advice(queue, of_topic, survey));
+            check_queue(
+                queue,
+                evidence.has_repairs(),
+                retirement.as_deref(),
+                findings,
+            );
+        }
     }
     for (nsqd, gaps) in survey.unconfirmed_gaps() {
         findings.extend(check_unconfirmed_gaps(nsqd, gaps));
@@ -54,31 +61,35 @@ fn command(verb: &str, queue: &Queue<'_>) -> String {
     )
 }
 
-fn retirement_advice(queue: &Queue<'_>) -> String {
-    let withdraw = if queue.declared {
-        "withdraw it with apply --prune, and "
+/// `of_topic` has the queue's topic, with all its channels.
+fn retirement_advice(queue: &Queue<'_>, of_topic: &[Queue<'_>], survey: &FleetSurvey) -> String {
+    let deleted = queue
+        .channel
+        .map_or(of_topic, |_| std::slice::from_ref(queue));
+    let is_harmless = survey
+        .knowledge(deleted)
+        .harm_of_deletion(|_| true)
+        .is_none();
+    if is_harmless && !queue.declared {
+        format!(
+            "If it is no longer needed, run {}.",
+            command("delete", queue)
+        )
     } else {
-        ""
-    };
-    format!(
-        "If it is no longer needed, {withdraw}run {}.",
-        command("delete", queue)
-    )
+        format!("If it is no longer needed, see {RETIREMENT_GUIDE}.")
+    }
 }
 
 /// Adds a finding for each problem of a queue. `has_repairs` says whether members repair channels.
 fn check_queue(
     queue: &Queue<'_>,
     has_repairs: bool,
-    may_delete: bool,
+    retirement_advice: Option<&str>,
     findings: &mut Vec<Finding>,
 ) {
-    let or_retire = |advice: &str| {
-        if may_delete {
-            format!("{advice} {}", retirement_advice(queue))
-        } else {
-            advice.into()
-        }
+    let or_retire = |advice: &str| match retirement_advice {
+        Some(retirement) => format!("{advice} {retirement}"),
+        None => advice.into(),
     };
     for (problem, nsqds) in &queue.problems {
         let nsqds = join_some(nsqds, nsqds.len());
@@ -106,10 +117,12 @@ fn check_queue(
                 format!("has messages, but no consumer on {nsqds}"),
                 or_retire("Start its consumer, or wait until a running one polls and finds a new nsqd."),
             ),
+            // Such a topic is meant to drop its messages while nobody listens.
+            (QueueProblem::NoChannel, _) if is_ephemeral(queue.topic) => continue,
             (QueueProblem::NoChannel, _) => (
                 Kind::NoChannel,
                 format!("has messages, but no channel on {nsqds}"),
-                or_retire("Create its channels with raftlookupd apply FILE --on-nsqds."),
+                or_retire("Declare its channels in your file of topics, and run raftlookupd apply FILE --on-nsqds."),
             ),
             (QueueProblem::NegativeDepth, _) => (
                 Kind::NegativeDepth,
@@ -151,8 +164,12 @@ fn check_leftover_channel(queue: &Queue<'_>, may_delete: bool) -> Option<Finding
     let problem =
         "gets no messages, because it is in the registry, but on none of its topic's nsqds";
     // A channel that its consumers still wait for looks exactly like one that was retired.
-    let mut advice =
-        "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds.".to_string();
+    let mut advice = if is_ephemeral(queue.topic) {
+        // An ephemeral topic cannot be declared.
+        format!("Run {}.", command("create", queue))
+    } else {
+        "Declare it in your file of topics, and run raftlookupd apply FILE --on-nsqds.".to_string()
+    };
     if may_delete {
         let command = format_command("channel delete", queue.topic, Some(channel), "");
         advice += &format!(" If it is no longer needed, run {command}.");
@@ -247,77 +264,9 @@ fn check_unconfirmed_gaps(nsqd: &str, gaps: &Names) -> Option<Finding> {
     (!names.is_empty()).then(|| Finding::new(Kind::ChannelGap, nsqd, problem, advice))
 }
 
-/// Returns a warning for each address that nsqds still dial, although it is no member, and does not respond or resolve.
-fn check_lookupds(nsqds: &[SurveyedNsqd]) -> Vec<Finding> {
-    let mut dialling = BTreeMap::<_, Vec<String>>::new();
-    for nsqd in nsqds {
-        for entry in nsqd.lookupds.iter().filter(|entry| entry.member.is_none()) {
-            let is_dead = entry.is_unreachable && !entry.is_uncertain;
-            if is_dead || entry.is_unresolved && nsqd.has_entry_for_each_member() {
-                dialling
-                    .entry((&entry.address, is_dead))
-                    .or_default()
-                    .push(nsqd.address());
-            }
-        }
-    }
-    let warning = |((address, is_dead), nsqds): ((&String, bool), Vec<String>)| {
-        let nsqds = join_some(&nsqds, nsqds.len());
-        let (state, remedy) = if is_dead {
-            (
-                "does not respond",
-                "Run raftlookupd nsqds update --replace --yes".into(),
-            )
-        } else {
-            (
-                "does not resolve on this machine",
-                format!("If that lookupd is gone, run {}", drop_command(address)),
-            )
-        };
-        let problem = format!(
-            "is no member and {state}, but is a lookupd of {nsqds}, which can delay new topics"
-        );
-        let advice = format!("{remedy}, and remove the address from the nsqds' configuration.");
-        Finding::new(Kind::DeadLookupd, address, problem, &advice)
-    };
-    dialling.into_iter().map(warning).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::fleet::lookupds::LookupdEntry;
-
-    #[test]
-    fn a_name_that_does_not_resolve_is_reported_unless_it_may_be_a_member() {
-        for (members, is_reported) in [(&["a"][..], true), (&["a", "b"], false)] {
-            let lookupds = vec![
-                LookupdEntry {
-                    address: "a:4160".into(),
-                    member: Some("a".into()),
-                    ..LookupdEntry::default()
-                },
-                LookupdEntry {
-                    address: "gone:4160".into(),
-                    is_uncertain: true,
-                    is_unresolved: true,
-                    ..LookupdEntry::default()
-                },
-            ];
-            let members = members.iter().map(|name| name.to_string()).collect();
-            let warnings = check_lookupds(&[SurveyedNsqd {
-                members,
-                lookupds,
-                ..SurveyedNsqd::default()
-            }]);
-            let text: String = warnings.iter().map(Finding::to_sentences).collect();
-            assert_eq!(
-                text.contains("raftlookupd nsqds update --drop=gone:4160 --yes"),
-                is_reported,
-                "{text}"
-            );
-        }
-    }
 
     #[test]
     fn a_channel_without_any_messages_and_a_paused_topic_outweigh_the_longest_queue() {
@@ -331,7 +280,7 @@ mod tests {
                 ..Queue::default()
             };
             let mut findings = Vec::new();
-            check_queue(&queue, false, false, &mut findings);
+            check_queue(&queue, false, None, &mut findings);
             findings[0].weight
         };
         let gap =

@@ -11,7 +11,6 @@ use crate::cli::output::{join_some, pluralize};
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     findings.extend(check_unreachable(evidence));
     findings.extend(check_settings(evidence));
-    findings.extend(check_other_lookupds(evidence));
     findings.extend(check_waiting_topics(&evidence.survey));
 }
 
@@ -76,33 +75,6 @@ fn check_settings(evidence: &Evidence) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns a warning for each lookupd of the nsqds that is no member. Its V1 port does not show which program it is.
-fn check_other_lookupds(evidence: &Evidence) -> Vec<Finding> {
-    let clusters: BTreeSet<&String> = evidence
-        .reports()
-        .map(|report| &report.cluster_id)
-        .collect();
-    // Separate clusters among the endpoints are a finding. Beside a cluster without repairs, an nsqlookupd does no harm.
-    if clusters.len() > 1 || evidence.member_count() > 1 && !evidence.has_repairs() {
-        return Vec::new();
-    }
-    let others: BTreeSet<&String> = evidence
-        .nsqds
-        .iter()
-        .filter(|nsqd| nsqd.has_entry_for_each_member())
-        .flat_map(|nsqd| &nsqd.lookupds)
-        .filter(|entry| entry.member.is_none() && !entry.is_unreachable && !entry.is_uncertain)
-        .map(|entry| &entry.address)
-        .collect();
-    let problem = "is no member: an nsqlookupd lists nsqds without repairs, and a separate cluster brings back deleted channels";
-    let advice = "Finish the migration to one cluster. This lookupd may know nsqds that the members shut out, so before you \
-                  stop it, run raftlookupd nsqds check with its HTTP address and the members' as --endpoints.";
-    others
-        .into_iter()
-        .map(|address| Finding::new(Kind::OtherLookupd, address, problem.into(), advice))
-        .collect()
-}
-
 /// Returns one warning for all topics that wait for a repair.
 fn check_waiting_topics(survey: &FleetSurvey) -> Option<Finding> {
     let (mut nsqds, mut topics) = (BTreeSet::new(), BTreeSet::new());
@@ -127,8 +99,7 @@ fn check_waiting_topics(survey: &FleetSurvey) -> Option<Finding> {
 mod tests {
     use super::*;
     use crate::api::{RepairStatus, UnreachableNsqd};
-    use crate::cli::commands::doctor::evidence::{MemberReport, SurveyedMember, SurveyedNsqd};
-    use crate::cli::fleet::lookupds::LookupdEntry;
+    use crate::cli::commands::doctor::evidence::{MemberReport, SurveyedMember};
 
     /// Evidence about the members a, b and c.
     fn evidence(repairs: [Option<RepairStatus>; 3]) -> Evidence {
@@ -140,27 +111,12 @@ mod tests {
                 ..MemberReport::default()
             }),
         };
-        let entry = |address: &str, member: Option<&str>, is_unreachable| LookupdEntry {
-            address: address.into(),
-            member: member.map(String::from),
-            is_unreachable,
-            ..LookupdEntry::default()
-        };
-        let lookupds = vec![
-            entry("a:4160", Some("a"), false),
-            entry("old:4160", None, false),
-            entry("dead:4160", None, true),
-        ];
         Evidence {
             members: ["a", "b", "c"]
                 .into_iter()
                 .zip(repairs)
                 .map(member)
                 .collect(),
-            nsqds: vec![SurveyedNsqd {
-                lookupds,
-                ..SurveyedNsqd::default()
-            }],
             ..Evidence::default()
         }
     }
@@ -180,26 +136,6 @@ mod tests {
         );
         let off = evidence([None, None, None]);
         assert_eq!(check_settings(&off), []);
-    }
-
-    #[test]
-    fn an_address_that_may_lead_to_a_member_is_not_named() {
-        let mut evidence = evidence([(); 3].map(|()| Some(RepairStatus::default())));
-        evidence.nsqds[0].members = ["a".into()].into();
-        assert_eq!(check_other_lookupds(&evidence).len(), 1);
-        evidence.nsqds[0].members = ["a".into(), "b".into()].into();
-        assert_eq!(check_other_lookupds(&evidence), []);
-    }
-
-    #[test]
-    fn a_separate_cluster_is_not_said_to_lack_repairs() {
-        let mut evidence = evidence([(); 3].map(|()| Some(RepairStatus::default())));
-        assert_eq!(check_settings(&evidence), []);
-        assert!(
-            describe(&check_other_lookupds(&evidence))[0].starts_with("old:4160: is no member")
-        );
-        evidence.members[1].report.as_mut().unwrap().cluster_id = "other".into();
-        assert_eq!(check_other_lookupds(&evidence), []);
     }
 
     #[test]
