@@ -52,7 +52,8 @@ boot() {
   network=/proc/${first_process[$host]}/ns/net
   ip link add "$host" up master switch type veth peer name eth0 address "02:00:00:00:00:0$number" netns "$network"
   nsenter --net="$network" sh -ec "ip link set lo up; ip link set eth0 up; ip address add 10.0.0.$number/24 dev eth0"
-  execute "$host" tee /etc/hosts <"$world/hosts" >/dev/null
+  # Debian gives a machine's own name a loopback address.
+  sed "s/.* $host$/127.0.1.1 $host/" "$world/hosts" | execute "$host" tee /etc/hosts >/dev/null
   from docs/installation.md install_package "$package" 'apt install'
 }
 
