@@ -20,7 +20,9 @@ use parking_lot::Mutex;
 use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 
-use crate::http::listing::{Listing, PreviousResponse, RegistrySource, Validity, WrittenPage};
+use crate::http::listing::{
+    Listing, ListingBody, PreviousResponse, RegistrySource, Validity, WrittenPage,
+};
 use crate::http::response_pool::{BuiltBody, CHUNK_BYTES, MAX_CACHED_CHUNKS};
 use crate::nsqd::shared_scans::SharedPending;
 
@@ -92,7 +94,7 @@ impl ResponseCache {
     }
 
     /// Returns a cached response that is valid for this request.
-    pub(super) fn get(&self, query: &CacheQuery<'_>) -> Option<BuiltBody> {
+    pub(super) fn get(&self, query: &CacheQuery<'_>) -> Option<ListingBody> {
         let small = self.small.lock().get(query);
         small.or_else(|| self.large.lock().get(query))
     }
@@ -153,12 +155,14 @@ struct Entry {
 impl Entry {
     fn new(query: &CacheQuery<'_>, validity: Validity, body: &BuiltBody, bytes: usize) -> Entry {
         let page_bytes: usize = validity.pages.iter().map(WrittenPage::size_bytes).sum();
+        let offset_bytes = size_of_val(&*validity.offsets);
         Entry {
             body: body.clone(),
             validity,
             pending: query.pending,
             bytes: bytes
                 + page_bytes
+                + offset_bytes
                 + query.listing.topic().map_or(0, str::len)
                 + ENTRY_OVERHEAD_BYTES,
         }
@@ -166,13 +170,13 @@ impl Entry {
 }
 
 impl BoundedMap {
-    fn get(&self, query: &CacheQuery<'_>) -> Option<BuiltBody> {
+    fn get(&self, query: &CacheQuery<'_>) -> Option<ListingBody> {
         let entry = self.by_listing.get(query.listing)?;
         let is_valid = entry.validity.revision >= query.revision
             && entry.validity.time_range.contains(&query.now)
             && entry.pending.is_some() == query.has_pending()
             && entry.pending >= query.pending;
-        is_valid.then(|| entry.body.clone())
+        is_valid.then(|| ListingBody::new(entry.body.clone(), Some(&entry.validity)))
     }
 
     fn insert(&mut self, listing: &Listing, entry: Entry, limit: usize) {

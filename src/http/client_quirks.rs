@@ -4,13 +4,20 @@
 //! |---|---|---|---|
 //! | `EventSource` in a browser | 429, 503 of `/watch` | give up until the page is loaded again | a stream that ends, so that it reconnects |
 //! | nsqadmin and other programs of NSQ | 403 | repeat the request over HTTPS, and show that this failed | 401 with the same body, which they show |
+//! | consumers of NSQ | `/lookup` in a stable order | all start at the same nsqd | a rotated [`Order`] |
 //! | a browser that opens `/` | 404 | show JSON | a redirect to the web UI |
 //!
 //! These clients are recognized by `Accept`. The log and the metrics have the status that the client receives.
 
+use std::convert::Infallible;
+
+use axum::extract::FromRequestParts;
+use axum::http::header::ACCEPT;
+use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
+use crate::http::listing::Order;
 use crate::http::response::ApiResponse;
 use crate::http::watching::RECONNECT_DIRECTIVE;
 
@@ -21,28 +28,46 @@ pub(super) fn adapt_response(
     accept: Option<&HeaderValue>,
     mut response: Response,
 ) -> Response {
-    let accepts = |media_type: &str| {
-        accept
-            .and_then(|accept| accept.to_str().ok())
-            .is_some_and(|accept| accept.contains(media_type))
-    };
     match response.status() {
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-            if uri.path() == "/watch" && accepts("text/event-stream") =>
+            if uri.path() == "/watch" && accepts(accept, "text/event-stream") =>
         {
             ApiResponse::event_stream(RECONNECT_DIRECTIVE.into()).into_response()
         }
-        StatusCode::FORBIDDEN if accepts("application/vnd.nsq") => {
+        StatusCode::FORBIDDEN if is_nsq_client(accept) => {
             *response.status_mut() = StatusCode::UNAUTHORIZED;
             response
         }
         StatusCode::NOT_FOUND
-            if *method == Method::GET && uri.path() == "/" && accepts("text/html") =>
+            if *method == Method::GET && uri.path() == "/" && accepts(accept, "text/html") =>
         {
             ApiResponse::redirect_found("/ui").into_response()
         }
         _ => response,
     }
+}
+
+impl<S: Sync> FromRequestParts<S> for Order {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(if is_nsq_client(parts.headers.get(ACCEPT)) {
+            Order::Rotated
+        } else {
+            Order::Stable
+        })
+    }
+}
+
+/// Whether a request with this `Accept` header comes from one of NSQ's programs or client libraries.
+fn is_nsq_client(accept: Option<&HeaderValue>) -> bool {
+    accepts(accept, "application/vnd.nsq")
+}
+
+fn accepts(accept: Option<&HeaderValue>, media_type: &str) -> bool {
+    accept
+        .and_then(|accept| accept.to_str().ok())
+        .is_some_and(|accept| accept.contains(media_type))
 }
 
 #[cfg(test)]

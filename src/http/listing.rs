@@ -7,14 +7,16 @@
 //! Pending registrations are merged in. They are collected before the registry is read, so the registry may already
 //! contain some of them.
 //!
-//! `bodies` and `coverage` assemble the responses: `paging` reads the registry, `merge` adds what is pending, `json`
-//! writes the items, and `reuse` copies the pages that have not changed.
+//! `bodies`, `producer_list` and `coverage` assemble the responses: `paging` reads the registry, `merge` adds what is
+//! pending, `json` writes the items, and `reuse` copies the pages that have not changed. `order` rotates a finished lookup.
 
 mod bodies;
 mod coverage;
 mod json;
 mod merge;
+mod order;
 mod paging;
+mod producer_list;
 mod reuse;
 
 use std::ops::Range;
@@ -24,8 +26,10 @@ use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb, Revi
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 
 use crate::http::error::HttpError;
-use crate::http::response_pool::{BodyWriter, PoolKind};
+use crate::http::response_pool::{BodyWriter, BuiltBody, PoolKind};
 use crate::nsqd::owner::{PendingRegistrations, PendingScope};
+use order::ProducerOffsets;
+pub(super) use order::{ListingBody, Order};
 pub(super) use paging::{RegistrySource, RegistryView};
 pub(super) use reuse::{PreviousResponse, WrittenPage};
 
@@ -125,8 +129,13 @@ impl Listing {
         let validity = registry.read(|db| self.validity(db, registry.query_context));
         match self {
             Listing::Lookup(topic) => {
-                let pages = registry.write_lookup(topic, previous, writer)?.into();
-                return Ok(validity.map(|validity| Validity { pages, ..validity }));
+                let (pages, offsets) = registry.write_lookup(topic, previous, writer)?;
+                let pages = pages.into();
+                return Ok(validity.map(|validity| Validity {
+                    pages,
+                    offsets,
+                    ..validity
+                }));
             }
             Listing::Channels(topic) => {
                 writer.write_raw(b"{");
@@ -155,6 +164,7 @@ impl Listing {
             revision: db.revision(),
             time_range: query_context.now..expiry.unwrap_or(UnixMillis::MAX),
             pages: Arc::default(),
+            offsets: Arc::default(),
         })
     }
 }
@@ -168,6 +178,18 @@ pub struct Validity {
     pub(super) time_range: Range<UnixMillis>,
     /// The pages of a lookup, each of which stays correct until one of its producers changes.
     pub(super) pages: Arc<[WrittenPage]>,
+    pub(super) offsets: ProducerOffsets,
+}
+
+impl ListingBody {
+    /// Combines the results of [`Listing::write`].
+    pub(super) fn new(bytes: BuiltBody, validity: Option<&Validity>) -> ListingBody {
+        let offsets = validity.map(|validity| validity.offsets.clone());
+        ListingBody {
+            bytes,
+            offsets: offsets.unwrap_or_default(),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::http::AppState;
 use crate::http::cache::CacheQuery;
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::listing::{Listing, RegistrySource, RegistryView};
+use crate::http::listing::{Listing, ListingBody, Order, RegistrySource, RegistryView};
 use crate::http::query::QueryParams;
 use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::response_pool::{BuiltBody, PoolKind, PooledWriter};
@@ -168,6 +168,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         state: &AppState,
         client: &ClientSocket,
         listing: &Listing,
+        order: Order,
     ) -> ApiResponse {
         let pending = match self
             .find_pending(state, || Some(listing.pending_scope()))
@@ -187,6 +188,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
                 Box::pin(self.build_large_listing(state, client, &query)).await
             }
         };
+        let body = body.map(|body| body.in_order(order));
         if let Ok(body) = &body {
             state.response_pools.track(listing.pool(), client, body);
         }
@@ -199,7 +201,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         state: &AppState,
         query: &CacheQuery<'_>,
         pending: &PendingRegistrations,
-    ) -> Option<Result<BuiltBody, HttpError>> {
+    ) -> Option<Result<ListingBody, HttpError>> {
         let listing = query.listing;
         let written = self.source.read(|db| {
             listing
@@ -211,8 +213,9 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         };
         // Drop the spare capacity, which the cache would not count.
         let body = BuiltBody::from(vec![body.into_boxed_slice().into()]);
+        let body = ListingBody::new(body, validity.as_ref());
         if let Some(validity) = validity {
-            state.cache.insert_small(query, validity, &body);
+            state.cache.insert_small(query, validity, &body.bytes);
         }
         Some(Ok(body))
     }
@@ -223,7 +226,7 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         state: &AppState,
         client: &ClientSocket,
         query: &CacheQuery<'_>,
-    ) -> Result<BuiltBody, HttpError> {
+    ) -> Result<ListingBody, HttpError> {
         let listing = query.listing.clone();
         let permit = state.response_pools.acquire(listing.pool(), client).await?;
         if let Some(body) = state.cache.get(query) {
@@ -241,9 +244,10 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
             listing.write(&registry, previous.as_ref(), writer)
         };
         let (validity, body) = permit.build(build).await?;
+        let body = ListingBody::new(body, validity.as_ref());
         // Insert before the permit is released, so that the next request finds the response.
         if let Some(validity) = validity {
-            state.cache.insert_large(&query, validity, &body);
+            state.cache.insert_large(&query, validity, &body.bytes);
         }
         Ok(body)
     }

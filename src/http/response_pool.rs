@@ -439,12 +439,26 @@ impl BuiltBody {
 
     /// The pieces that make up a range of these bytes.
     pub(super) fn slices(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
+        self.locate(range)
+            .filter_map(|(chunk, part)| chunk.get(part))
+    }
+
+    /// Returns a body that consists of these ranges, and shares the memory of this one.
+    pub(super) fn rearranged<const N: usize>(&self, ranges: [Range<usize>; N]) -> BuiltBody {
+        let mut chunks = Vec::with_capacity(self.chunks.len() + N);
+        let parts = ranges.into_iter().flat_map(|range| self.locate(range));
+        chunks.extend(parts.map(|(chunk, part)| chunk.slice(part)));
+        BuiltBody::from(chunks)
+    }
+
+    /// The chunks that overlap a range, each with its part of the range.
+    fn locate(&self, range: Range<usize>) -> impl Iterator<Item = (&Bytes, Range<usize>)> {
         let mut offset = 0;
         self.chunks.as_slice().iter().filter_map(move |chunk| {
             let start = range.start.saturating_sub(offset);
             let end = range.end.saturating_sub(offset).min(chunk.len());
             offset += chunk.len();
-            chunk.get(start..end).filter(|slice| !slice.is_empty())
+            (start < end).then_some((chunk, start..end))
         })
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
-use crate::http::listing::Listing;
+use crate::http::listing::{Listing, Order};
 use crate::http::query::QueryParams;
 use crate::http::read::RegistryRead;
 use crate::http::response::{ApiResponse, BodyHash, BufferedResponse};
@@ -72,16 +72,18 @@ impl LongPoll {
         self.wait.is_some()
     }
 
-    /// Responds to a plain read immediately, and to a long poll once the response differs from the client's.
+    /// Responds to a plain read immediately, and to a long poll once the response differs from the client's. A long poll
+    /// compares bytes, so its order is always stable.
     pub(super) async fn respond(
         self,
         state: &AppState,
         client: &ClientSocket,
         listing: Listing,
+        order: Order,
         read: RegistryRead,
     ) -> Result<ApiResponse, HttpError> {
         match self.wait {
-            None => Ok(read.serve_listing(state, client, &listing).await),
+            None => Ok(read.serve_listing(state, client, &listing, order).await),
             // Boxed, so that the futures of plain reads stay small.
             Some(wait) => Box::pin(self.wait_for_change(state, client, listing, wait, read)).await,
         }
@@ -182,7 +184,9 @@ impl Watcher {
             .and_then(|topic| read.time_until_expiry(topic))
             .map(|remaining| Instant::now() + remaining);
         self.pending_generation = find_pending_generation(state, &read, &self.listing).await;
-        let response = read.serve_listing(state, &self.client, &self.listing).await;
+        let response = read
+            .serve_listing(state, &self.client, &self.listing, Order::Stable)
+            .await;
         response.into_buffered().await
     }
 

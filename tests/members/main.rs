@@ -49,6 +49,7 @@ mod http {
     mod events;
     mod hostile_clients;
     mod metrics;
+    mod order;
     mod real_nsqadmin;
     mod watch;
 }

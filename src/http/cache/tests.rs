@@ -102,7 +102,7 @@ impl TestRegistry {
     }
 
     /// The cached response for a request that begins now.
-    fn cached(&self, listing: &Listing, pending: &SharedPending) -> Option<BuiltBody> {
+    fn cached(&self, listing: &Listing, pending: &SharedPending) -> Option<ListingBody> {
         self.cache.get(&self.query(listing, pending))
     }
 
@@ -263,7 +263,7 @@ async fn a_cached_response_equals_a_fresh_one_sampled() {
                 let cached = registry.cached(listing, &pending);
                 let fresh = registry.build_and_cache(listing, &pending);
                 if let Some(cached) = cached {
-                    let cached = cached.collect().await.unwrap().to_bytes();
+                    let cached = cached.bytes.collect().await.unwrap().to_bytes();
                     let fresh = fresh.unwrap_or_default();
                     assert_eq!(cached, fresh, "seed {seed}, step {step}, {listing:?}");
                     hits += 1;
@@ -320,8 +320,16 @@ fn a_response_with_copied_pages_equals_a_fresh_one() {
             let no_pending = PendingRegistrations::new();
             let fresh = listing.to_bytes(&registry.db, &no_pending, registry.query_context());
             let rebuilt = rebuild(&registry, &listing);
-            let fresh = fresh.map(|(body, _)| body);
+            let (fresh, validity) = fresh.unzip();
             assert_eq!(rebuilt, fresh, "seed {seed}, step {step}");
+            if let Some(validity) = validity.flatten() {
+                let cached = registry.cached(&listing, &SharedPending::default());
+                assert_eq!(
+                    cached.unwrap().offsets,
+                    validity.offsets,
+                    "seed {seed}, step {step}"
+                );
+            }
         }
     }
 }
@@ -399,6 +407,7 @@ fn validity() -> Validity {
         revision: 0,
         time_range: 0..1,
         pages: Arc::default(),
+        offsets: Arc::default(),
     }
 }
 

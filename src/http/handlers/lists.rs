@@ -15,7 +15,7 @@ use crate::http::connection::client::ClientSocket;
 use crate::http::error::HttpError;
 use crate::http::explanation::ExplainContext;
 use crate::http::handlers::explain::{explain_context, parse_producer};
-use crate::http::listing::{Listing, RegistrySource};
+use crate::http::listing::{Listing, Order, RegistrySource};
 use crate::http::query::QueryParams;
 use crate::http::read::{
     BARRIER_TIMEOUT, Consistency, RegistryRead, begin_read, begin_read_without_registry,
@@ -36,6 +36,7 @@ async fn serve(
     state: &AppState,
     client: &ClientSocket,
     listing: Listing,
+    order: Order,
     consistency: Consistency,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
@@ -43,14 +44,14 @@ async fn serve(
         && let Some(read) = begin_read_without_registry(state, consistency)
     {
         // Boxed, so that the futures of ordinary reads stay small.
-        return Ok(Box::pin(read.serve_listing(state, client, &listing)).await);
+        return Ok(Box::pin(read.serve_listing(state, client, &listing, order)).await);
     }
     let (scope, timeout) = match &listing {
         Listing::Channels(topic) => (ReceiptScope::Channels(topic), CHANNELS_BARRIER_TIMEOUT),
         _ => (ReceiptScope::topic_or_all(listing.topic()), BARRIER_TIMEOUT),
     };
     let read = begin_read(state, scope, consistency, timeout).await?;
-    poll.respond(state, client, listing, read).await
+    poll.respond(state, client, listing, order, read).await
 }
 
 /// GET /lookup.
@@ -58,11 +59,20 @@ pub(in crate::http) async fn lookup(
     State(state): State<SharedState>,
     client: ClientSocket,
     query: QueryParams,
+    order: Order,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
     let topic = query.require("topic")?;
     let consistency = Consistency::from_params(&query)?;
-    serve(&state, &client, Listing::Lookup(topic), consistency, poll).await
+    serve(
+        &state,
+        &client,
+        Listing::Lookup(topic),
+        order,
+        consistency,
+        poll,
+    )
+    .await
 }
 
 /// GET /topics.
@@ -72,7 +82,15 @@ pub(in crate::http) async fn topics(
     consistency: Consistency,
     poll: LongPoll,
 ) -> Result<ApiResponse, HttpError> {
-    serve(&state, &client, Listing::Topics, consistency, poll).await
+    serve(
+        &state,
+        &client,
+        Listing::Topics,
+        Order::Stable,
+        consistency,
+        poll,
+    )
+    .await
 }
 
 /// GET /channels.
@@ -90,7 +108,15 @@ pub(in crate::http) async fn channels(
             .broadcast_check
             .on_channels_request(user_agent.as_bytes());
     }
-    serve(&state, &client, Listing::Channels(topic), consistency, poll).await
+    serve(
+        &state,
+        &client,
+        Listing::Channels(topic),
+        Order::Stable,
+        consistency,
+        poll,
+    )
+    .await
 }
 
 /// GET /names.
@@ -138,7 +164,15 @@ pub(in crate::http) async fn nodes(
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
     let poll = LongPoll::default();
-    serve(&state, &client, Listing::Nodes, consistency, poll).await
+    serve(
+        &state,
+        &client,
+        Listing::Nodes,
+        Order::Stable,
+        consistency,
+        poll,
+    )
+    .await
 }
 
 /// GET /nsqds[?producer=ADDRESS:PORT][&hidden=true].
@@ -245,7 +279,9 @@ pub(in crate::http) async fn debug(
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
     let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
-    Ok(read.serve_listing(&state, &client, &Listing::Debug).await)
+    Ok(read
+        .serve_listing(&state, &client, &Listing::Debug, Order::Stable)
+        .await)
 }
 
 /// The header with which browsers resume a stream.

@@ -8,10 +8,12 @@ use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer, Registra
 use raftlookupd_raft::storage::registry::rows::Pin;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
-use super::json::{write_node, write_producer, write_separator};
-use super::merge::{PendingMerger, write_names};
+use super::json::{write_node, write_separator};
+use super::merge::write_names;
+use super::order::ProducerOffsets;
 use super::paging::{RegistrySource, RegistryView};
-use super::reuse::{PreviousResponse, WrittenPage, split_into_pages};
+use super::producer_list::ProducerList;
+use super::reuse::{PreviousResponse, WrittenPage};
 use crate::api::{
     DebugProducer, ExplainedProducer, ExplainedTopic, PinnedName, Producer, RegisteredNsqd,
     ScrapeTarget,
@@ -61,13 +63,13 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         Ok(())
     }
 
-    /// GET /lookup. Returns the pages that a later response may copy.
+    /// GET /lookup. Returns the pages that a later response may copy, and where the connected nsqds are.
     pub(super) fn write_lookup(
         &self,
         topic: &str,
         previous: Option<&PreviousResponse>,
         writer: &mut impl BodyWriter,
-    ) -> Result<Vec<WrittenPage>, HttpError> {
+    ) -> Result<(Vec<WrittenPage>, ProducerOffsets), HttpError> {
         let listed = |db: &RegistrationDb, cursor| {
             db.listed_producers_after(topic, cursor, self.query_context, self.names_per_page)
         };
@@ -78,44 +80,10 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         writer.write_raw(b"{");
         self.write_channels_field(topic, writer)?;
         writer.write_raw(b",\"producers\":[");
-        // Pending registrations must be compared with each producer.
-        let previous = previous.filter(|_| self.pending.is_empty());
-        let mut merger = PendingMerger::new(self.pending);
-        let (mut is_first, mut pages) = (true, Vec::new());
-        // The writer may wait for memory, which it must not do while the registry is locked.
-        let mut json = Vec::new();
-        let numbers = Vec::from_iter(listed.into_iter().flatten().map(|listed| listed.number));
-        for producers in split_into_pages(&numbers, self.producers_per_page) {
-            json.clear();
-            let count = self.read(|db| {
-                if let Some(slices) = previous.and_then(|old| old.unchanged_page(producers, db)) {
-                    slices.for_each(|slice| json.extend_from_slice(slice));
-                    return producers.len();
-                }
-                let views = db.listed_producers_among(topic, producers, self.query_context);
-                merger.write_page(views, &mut json)
-            });
-            if count > 0 {
-                write_separator(&mut is_first, writer);
-            }
-            let start = writer.position();
-            writer.write_raw(&json);
-            writer.end_page()?;
-            if count == producers.len() {
-                pages.push(WrittenPage {
-                    producers: producers.into(),
-                    bytes: start..writer.position(),
-                });
-            }
-        }
-        for nsqd in merger.remaining() {
-            write_separator(&mut is_first, writer);
-            write_producer(nsqd.view(), writer);
-        }
+        let written =
+            ProducerList::new(self, topic, previous).write(&listed.unwrap_or_default(), writer)?;
         writer.write_raw(b"]}");
-        // Absent nsqds come last in the body, whatever their numbers.
-        pages.sort_by(|one, other| one.producers.cmp(&other.producers));
-        Ok(pages)
+        Ok(written)
     }
 
     /// GET /nodes. Returns whether the response shows a tombstone, because tombstones expire without an event.

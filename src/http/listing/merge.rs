@@ -27,30 +27,34 @@ impl<'a> PendingMerger<'a> {
         }
     }
 
-    /// Writes the producers that are neither hidden nor doubtful, and returns their number.
+    /// Writes the producers that are neither hidden nor doubtful, and returns where each begins.
     pub(super) fn write_page<'db>(
         &mut self,
         views: impl Iterator<Item = ProducerView<'db>>,
         json: &mut Vec<u8>,
-    ) -> usize {
-        let mut count = 0;
+    ) -> Box<[usize]> {
+        let mut offsets = Vec::new();
         for view in views {
             self.unlisted.remove(view.id);
             if self.pending.doubtful.contains(view.id) {
                 self.doubtful.push(view.into());
             } else if !self.pending.omits(view.id) {
                 write_separator(&mut json.is_empty(), json);
+                offsets.push(json.len());
                 write_producer(view, json);
-                count += 1;
             }
         }
-        count
+        offsets.into()
     }
 
-    /// The nsqds that follow the last page: the pending ones, and then the doubtful ones.
-    pub(super) fn remaining(&self) -> impl Iterator<Item = &OwnedProducer> {
-        let added = self.unlisted.values().map(|nsqd| &nsqd.producer);
-        added.chain(&self.doubtful)
+    /// The pending nsqds that no page has listed. They follow the last page.
+    pub(super) fn added(&self) -> impl Iterator<Item = &OwnedProducer> {
+        self.unlisted.values().map(|nsqd| &nsqd.producer)
+    }
+
+    /// The nsqds that come last.
+    pub(super) fn doubtful(&self) -> &[OwnedProducer] {
+        &self.doubtful
     }
 }
 

@@ -22,12 +22,14 @@ pub(in crate::http) struct WrittenPage {
     pub(super) producers: Box<[ProducerNumber]>,
     /// Where the body has their JSON, without a separator at either end.
     pub(super) bytes: Range<usize>,
+    /// Where the JSON of each producer begins within those bytes.
+    pub(super) offsets: Box<[usize]>,
 }
 
 impl WrittenPage {
     /// The memory that this record uses.
     pub(in crate::http) fn size_bytes(&self) -> usize {
-        size_of::<Self>() + size_of_val(&*self.producers)
+        size_of::<Self>() + size_of_val(&*self.producers) + size_of_val(&*self.offsets)
     }
 }
 
@@ -42,18 +44,18 @@ pub(in crate::http) struct PreviousResponse {
 }
 
 impl PreviousResponse {
-    /// Returns the JSON of a page from [`split_into_pages`], in pieces, if this response has it unchanged.
+    /// Returns a page from [`split_into_pages`], if this response has it unchanged.
     pub(super) fn unchanged_page(
         &self,
         producers: &[ProducerNumber],
         db: &RegistrationDb,
-    ) -> Option<impl Iterator<Item = &[u8]> + use<'_>> {
+    ) -> Option<&WrittenPage> {
         let position = self
             .pages
             .binary_search_by(|page| (*page.producers).cmp(producers));
         let page = self.pages.get(position.ok()?)?;
         let is_unchanged = db.producer_revision(*producers.first()?) <= self.revision;
-        is_unchanged.then(|| self.body.slices(page.bytes.clone()))
+        is_unchanged.then_some(page)
     }
 }
 

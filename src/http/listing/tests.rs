@@ -457,3 +457,161 @@ fn hidden_and_disconnected_nsqds_are_omitted_and_doubtful_ones_come_last() {
     }
     assert!(checked > 0);
 }
+
+/// Text that looks like the JSON around it, of very different lengths.
+fn hostile_text(rng: &mut StdRng) -> String {
+    let parts = [
+        "},{",
+        "\"",
+        "\\",
+        "]}",
+        "{\"remote_address\":",
+        "\n",
+        "é",
+        "\u{2028}",
+    ];
+    let part = parts[rng.random_range(0..parts.len())];
+    part.repeat(rng.random_range(0..4_usize).pow(3))
+}
+
+/// Returns a registry and pending registrations for the topic `a`, with the ports of the nsqds that are connected.
+fn site_with_hostile_names(
+    rng: &mut StdRng,
+) -> (RegistrationDb, PendingRegistrations, BTreeSet<i64>) {
+    let (mut db, mut pending) = (RegistrationDb::new(), PendingRegistrations::new());
+    let (mut events, mut connected, mut absent) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let has_pending = rng.random_bool(0.5);
+    events.push(Event::CreateTopic { topic: "a".into() });
+    for tcp_port in 0..rng.random_range(0..9) {
+        let id = ProducerId {
+            broadcast_address: hostile_text(rng),
+            tcp_port,
+        };
+        let info = PeerInfo {
+            hostname: hostile_text(rng),
+            ..PeerInfo::default()
+        };
+        let state = rng.random_range(0..if has_pending { 6 } else { 3 });
+        match state {
+            0 | 1 => drop(connected.insert(tcp_port)),
+            2 => absent.push(id.clone()),
+            3 => drop(pending.doubtful.insert(id.clone())),
+            4 => drop(pending.disconnected.insert(id.clone())),
+            _ => {
+                connected.insert(tcp_port);
+                let producer = OwnedProducer {
+                    id: id.clone(),
+                    remote_address: String::new(),
+                    info,
+                    attached_at: 0,
+                };
+                pending.nsqds.insert(
+                    id,
+                    PendingNsqd {
+                        producer,
+                        topics: Default::default(),
+                    },
+                );
+                continue;
+            }
+        }
+        events.push(Event::Attach {
+            producer: id.clone(),
+            remote_address: String::new(),
+            info,
+            at: 1,
+        });
+        events.push(Event::Claim {
+            producer: id,
+            topic: "a".into(),
+            channel: None,
+        });
+    }
+    for id in absent {
+        // Once the owner reports anything, it also names the absent nsqds that have no session.
+        if !pending.nsqds.is_empty() || !pending.doubtful.is_empty() {
+            pending.doubtful.insert(id.clone());
+        }
+        events.push(Event::Vacate {
+            producer: id,
+            at: 2,
+        });
+    }
+    apply(&mut db, 1, 1, events);
+    (db, pending, connected)
+}
+
+#[test]
+fn a_rotated_lookup_has_the_same_nsqds_and_begins_at_each_connected_one() {
+    let concat = |body: BuiltBody| {
+        let bytes = Vec::from_iter(body.slices(0..usize::MAX).flatten().copied());
+        assert_eq!(bytes.len() as u64, body.length());
+        bytes
+    };
+    let mut rotations = 0;
+    for seed in 0..200 {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let (db, pending, connected) = site_with_hostile_names(rng);
+        let mut registry = RegistryView::new(&db, &pending, QUERY_CONTEXT);
+        registry.producers_per_page = rng.random_range(1..5);
+        let mut stable = Vec::new();
+        let validity = Listing::Lookup("a".into()).write(&registry, None, &mut stable);
+        let chunks = stable
+            .chunks(rng.random_range(1..400))
+            .map(|chunk| chunk.to_vec().into());
+        let body = ListingBody::new(Vec::from_iter(chunks).into(), validity.unwrap().as_ref());
+        assert_eq!(
+            concat(body.clone().in_order(Order::Stable)),
+            stable,
+            "seed {seed}"
+        );
+
+        let stable: serde_json::Value = serde_json::from_slice(&stable).unwrap();
+        let ports = stable["producers"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|nsqd| nsqd["tcp_port"].as_i64().unwrap());
+        assert_eq!(
+            BTreeSet::from_iter(ports.take(connected.len())),
+            connected,
+            "seed {seed}"
+        );
+        assert_eq!(body.offsets.len(), connected.len() + 1, "seed {seed}");
+        for index in 0..connected.len() {
+            let mut expected = stable.clone();
+            expected["producers"].as_array_mut().unwrap()[..connected.len()].rotate_left(index);
+            let rotated = concat(body.clone().beginning_at(index));
+            let rotated: serde_json::Value = serde_json::from_slice(&rotated).unwrap();
+            assert_eq!(rotated, expected, "seed {seed}");
+            rotations += index.min(1);
+        }
+    }
+    assert!(rotations > 200, "{rotations}");
+}
+
+#[test]
+fn each_connected_nsqd_comes_first_about_equally_often() {
+    // The odds that a fair choice leaves these bounds are below one in 10^20.
+    const DRAWS_PER_NSQD: usize = 1_000;
+    for seed in 0..10 {
+        let (db, pending, connected) = site_with_hostile_names(&mut StdRng::seed_from_u64(seed));
+        let (bytes, validity) = Listing::Lookup("a".into())
+            .to_bytes(&db, &pending, QUERY_CONTEXT)
+            .unwrap();
+        let body = ListingBody::new(vec![bytes.into()].into(), validity.as_ref());
+        let mut counts = std::collections::BTreeMap::<Vec<u8>, usize>::new();
+        for _ in 0..DRAWS_PER_NSQD * connected.len() {
+            let rotated = body.clone().in_order(Order::Rotated);
+            *counts
+                .entry(Vec::from_iter(rotated.slices(0..usize::MAX)).concat())
+                .or_default() += 1;
+        }
+        assert_eq!(counts.len(), connected.len(), "seed {seed}");
+        assert!(
+            counts.values().all(|count| (650..1_350).contains(count)),
+            "seed {seed}: {:?}",
+            counts.values()
+        );
+    }
+}

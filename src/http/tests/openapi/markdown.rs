@@ -15,6 +15,7 @@ of the responses, and you can generate a client from it.
 
 - Pass arguments in the query string, even with POST. The tables below show required arguments in bold.
 - Reads accept [`consistency`](behaviour.md#consistency).
+- With `Accept: application/vnd.nsq`, `/lookup` [begins at a random nsqd](compatibility.md). Otherwise, its order is stable.
 - To wait for changes, use a [stream of events](reference.md#server-sent-events), or a [long poll](reference.md#long-polls) with `wait` and `index`.
 - If the member runs with `--auth-file`, a request needs the route's [scope](security.md#scopes).
 - The API is [stable](upgrading.md#what-you-can-rely-on), except for the wording of `reason`, `summary`, `complaints` and the sentences in `problems`.
