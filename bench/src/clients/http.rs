@@ -44,9 +44,12 @@ impl Connection {
     }
 }
 
-/// Builds a GET request.
+/// Builds a GET request, with the header that NSQ's clients send.
 pub(crate) fn get_request(target: &str) -> Vec<u8> {
-    format!("GET {target} HTTP/1.1\r\nHost: bench\r\n\r\n").into_bytes()
+    format!(
+        "GET {target} HTTP/1.1\r\nHost: bench\r\nAccept: application/vnd.nsq; version=1.0\r\n\r\n"
+    )
+    .into_bytes()
 }
 
 /// Sends a GET request on a new connection, for requests that are not measured.
