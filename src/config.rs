@@ -23,6 +23,7 @@ mod settings;
 use std::ffi::OsString;
 
 use crate::error::Result;
+use crate::text::user_file;
 pub use announce_allow::AnnounceAllowList;
 pub(crate) use environment::{
     CA_FILE_VAR, CERT_FILE_VAR, ENDPOINTS_VAR, KEY_FILE_VAR, NSQD_CA_FILE_VAR, NSQD_CERT_FILE_VAR,
@@ -92,14 +93,16 @@ pub fn load(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
 ) -> Result<Invocation> {
-    load_with_warnings(args, variables, hostname, &mut Vec::new())
+    load_with_warnings(args, variables, hostname, user_file::read, &mut Vec::new())
 }
 
-/// As [`load`], but the warnings also outlast an error, because a misspelt key may have caused it.
+/// As [`load`], with a choice of how to read the file. The warnings also outlast an error, because a misspelt key may have
+/// caused it.
 pub(crate) fn load_with_warnings(
     args: impl IntoIterator<Item = OsString>,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     hostname: &str,
+    read: user_file::Reader,
     warnings: &mut Vec<Warning>,
 ) -> Result<Invocation> {
     let (from_flags, ignored) = match go_args::parse(args)? {
@@ -126,7 +129,7 @@ pub(crate) fn load_with_warnings(
     let environment = Config::parse_canonical(&variables.settings, Source::Environment)?;
     let file = match flags.config.or(environment.config).as_deref() {
         None | Some("") => SourceSettings::default(),
-        Some(path) => file::load(path.as_ref())?,
+        Some(path) => file::load(path.as_ref(), read)?,
     };
     warnings.extend(file.warnings);
     let config = combine(
@@ -249,7 +252,7 @@ mod tests {
         ] {
             let mut mistakes = Vec::new();
             let variables = [(variable.into(), value.into())];
-            load_with_warnings([], variables, "here", &mut mistakes).unwrap();
+            load_with_warnings([], variables, "here", user_file::read, &mut mistakes).unwrap();
             mistakes.retain(|warning| matches!(warning, Warning::Mistake(_)));
             assert_eq!(mistakes.len(), count, "{variable}: {mistakes:?}");
         }
@@ -264,6 +267,7 @@ mod tests {
                 args.iter().map(OsString::from),
                 variables,
                 "here",
+                user_file::read,
                 &mut warnings,
             )
             .unwrap();

@@ -2,13 +2,13 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use raftlookupd::cli::{CliAction, parse_args, print_text};
 use raftlookupd::config::{self, Config, Invocation};
 use raftlookupd::error::{CliError, Error, Result};
 use raftlookupd::logging::{Log, LogSettings};
+use raftlookupd::server::restart::restart;
 use raftlookupd::server::{signals, system_limits};
 use raftlookupd::version;
 
@@ -116,7 +116,10 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
             {
                 tracing::warn!(%error, "starting again");
                 drop(log_guard);
-                settings.fatal(&format!("cannot start again: {}", restart()));
+                settings.fatal(&format!(
+                    "cannot start again: {}; start the member yourself, with the same settings",
+                    restart()
+                ));
                 return ExitCode::FAILURE;
             }
             match result {
@@ -125,17 +128,6 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
             }
         }
         Err(error) => report_error(log_fatal, &error),
-    }
-}
-
-/// Replaces this process by a new one with the same arguments. The process id stays the same, so a service manager sees
-/// no failure. Returns the error if that is impossible, for example after the executable was replaced.
-fn restart() -> std::io::Error {
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_default();
-    match std::env::current_exe() {
-        Ok(program) => Command::new(program).arg0(name).args(args).exec(),
-        Err(error) => error,
     }
 }
 

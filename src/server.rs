@@ -6,6 +6,7 @@ mod node_start;
 mod panics;
 mod peer_address;
 pub(crate) mod preflight;
+pub mod restart;
 mod scheduled_backups;
 mod settings_exchange;
 pub mod signals;

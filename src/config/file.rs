@@ -10,19 +10,19 @@ use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file::{decode, explain_error};
-use crate::text::user_file;
+use crate::text::user_file::Reader;
 
 /// The smallest `registration_retention` without a unit, other than 0: a day. A user who writes a smaller integer means
 /// days or seconds, and reading it as milliseconds would remove every idle name at startup.
 const MIN_RETENTION_MILLIS: i64 = 24 * 60 * 60 * 1000;
 
 /// Reads the file.
-pub(super) fn load(path: &Path) -> Result<SourceSettings> {
+pub(super) fn load(path: &Path, read: Reader) -> Result<SourceSettings> {
     let unusable = |reason| Error::ConfigFile {
         path: path.to_path_buf(),
         reason,
     };
-    let content = user_file::read(path).map_err(|error| unusable(error.to_string()))?;
+    let content = read(path).map_err(|error| unusable(error.to_string()))?;
     let text = decode(&content).map_err(unusable)?;
     let table = text.parse::<Table>();
     from_table(&table.map_err(|error| unusable(explain_error(text, &error)))?)
@@ -113,12 +113,13 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::config::flags::Source;
+    use crate::text::user_file;
 
     fn parse(text: &str) -> Result<SourceSettings> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nsqlookupd.cfg");
         std::fs::write(&path, text).unwrap();
-        load(&path)
+        load(&path, user_file::read)
     }
 
     #[test]
@@ -255,7 +256,9 @@ mod tests {
             assert!(message.contains(expected), "{text}: {message}");
             assert!(!message.contains('\n'), "{message}");
         }
-        let missing = load(Path::new("/nonexistent.cfg")).unwrap_err().to_string();
+        let missing = load(Path::new("/nonexistent.cfg"), user_file::read)
+            .unwrap_err()
+            .to_string();
         assert!(
             missing.starts_with("failed to load config file /nonexistent.cfg - "),
             "{missing}"

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::config::flags::{config_key, split_setting};
 use crate::config::{Config, combine, file};
 use crate::error::Result;
+use crate::text::user_file;
 
 /// The configuration file, as it was at the member's start.
 #[derive(Debug, Clone)]
@@ -34,7 +35,7 @@ impl LoadedFile {
     }
 
     fn compare(&self) -> Result<Vec<String>> {
-        let current = file::load(&self.path)?;
+        let current = file::load(&self.path, user_file::read_again)?;
         // This opens none of the files that the settings name, so it cannot promise that a start would succeed.
         combine(
             current.settings.clone(),

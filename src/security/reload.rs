@@ -1,7 +1,6 @@
 //! Holds a value that is parsed from files, and reloads it when they change.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -216,7 +215,7 @@ async fn reload_loop(mut reloadable: Box<dyn Reload>) {
 
 fn read_files(
     files: &[FlaggedFile],
-    read: fn(&Path) -> io::Result<Vec<u8>>,
+    read: user_file::Reader,
 ) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
     let contents = files.iter().enumerate().map(|(index, (_, file))| {
         read(file).map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
@@ -233,8 +232,9 @@ fn fingerprints(contents: &[Vec<u8>]) -> Fingerprints {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::io::{self, Write};
     use std::os::fd::AsRawFd;
+    use std::path::Path;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
@@ -351,7 +351,7 @@ mod tests {
         std::fs::rename(pipe, file).unwrap();
         reloadable.reload_if_changed(true);
         let (_, reason) = reloadable.refusal.unwrap();
-        assert!(reason.ends_with("no longer a regular file"), "{reason}");
+        assert!(reason.ends_with("not a regular file"), "{reason}");
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //! such as that of a log or a device, could exhaust the memory.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
@@ -20,6 +20,9 @@ const MAX_SETTINGS_MIB: u64 = 1;
 /// writer for ever.
 static READ_ONCE: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
+/// Either [`read`] or [`read_again`].
+pub(crate) type Reader = fn(&Path) -> io::Result<Vec<u8>>;
+
 /// Reads a file with settings or credentials. What is not a regular file keeps the content of its first read.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     if let Some(content) = READ_ONCE.lock().get(path) {
@@ -27,16 +30,17 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
     let file = File::open(path)?;
     let content = read_up_to(&file, MAX_SETTINGS_MIB)?;
-    if !file.metadata()?.is_file() {
+    if !can_be_read_again(path, &file.metadata()?) {
         READ_ONCE.lock().insert(path.into(), content.clone());
     }
     Ok(content)
 }
 
-/// Like [`read`], but refuses a pipe that has taken the place of a regular file, because opening it could block.
+/// Like [`read`], for a file that this process or a running member has read before. Refuses a pipe whose content this process
+/// does not have, because the pipe is empty by now, or opening it could block.
 pub(crate) fn read_again(path: &Path) -> io::Result<Vec<u8>> {
-    if !is_read_once(path) && !path.metadata()?.is_file() {
-        return Err(io::Error::other("it is no longer a regular file"));
+    if !is_read_once(path) && !can_be_read_again(path, &path.metadata()?) {
+        return Err(io::Error::other("it is not a regular file"));
     }
     read(path)
 }
@@ -47,6 +51,16 @@ pub(crate) fn log_if_read_once(flag: &str, path: &Path) {
         let file = path.display();
         tracing::info!(flag, %file, "this is not a regular file, so it will not be reloaded");
     }
+}
+
+/// Returns a file that another process could not read again, if this process has read one.
+pub(crate) fn find_read_once() -> Option<PathBuf> {
+    READ_ONCE.lock().keys().next().cloned()
+}
+
+/// `/dev/null` is the usual way to name no file. A link to it, such as `/dev/stdin`, may lead elsewhere in another process.
+fn can_be_read_again(path: &Path, metadata: &Metadata) -> bool {
+    metadata.is_file() || path == Path::new("/dev/null")
 }
 
 fn is_read_once(path: &Path) -> bool {

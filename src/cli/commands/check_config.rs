@@ -17,6 +17,7 @@ use crate::config::{self, Config, Invocation, Warning};
 use crate::error::{CliError, FailureKind};
 use crate::server::preflight;
 use crate::text::escape::escape;
+use crate::text::user_file;
 
 /// Checks a member's configuration without starting the member
 #[derive(Debug, Args)]
@@ -62,8 +63,13 @@ async fn check(args: Vec<OsString>, mistakes: &mut Vec<String>) -> Result<String
     let hostname = gethostname::gethostname();
     let hostname = hostname.to_string_lossy();
     let mut warnings = Vec::new();
-    let invocation =
-        config::load_with_warnings(args, std::env::vars_os(), &hostname, &mut warnings);
+    let invocation = config::load_with_warnings(
+        args,
+        std::env::vars_os(),
+        &hostname,
+        user_file::read,
+        &mut warnings,
+    );
     for warning in warnings {
         match warning {
             Warning::Mistake(text) => mistakes.push(text),

@@ -15,7 +15,7 @@ use hyper::header::HeaderMap;
 use rustls::ClientConfig;
 
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::{TlsArgs, read_flag_file};
+use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::endpoints_from_environment;
 use crate::cli::client::transport::member_client;
 use crate::cli::output::{print_note, print_text};
@@ -25,6 +25,7 @@ use crate::error::{CliError, FailureKind};
 use crate::net::address::split_host_port;
 use crate::security::tls;
 use crate::text::escape::escape;
+use crate::text::user_file;
 
 /// Returns the flags of the member that a program starts with these arguments, if it starts one.
 type MemberFlagsParser = fn(&OsStr, Vec<OsString>) -> Option<Vec<OsString>>;
@@ -148,11 +149,18 @@ impl LocalMember {
     /// Returns the TLS settings for requests to this member. If the member requires a client certificate and the flags
     /// name none, its own is presented.
     fn client_tls(&self, tls_args: &TlsArgs) -> Result<ClientConfig, String> {
+        let read = |file: &Path| {
+            user_file::read_again(file).map_err(|error| {
+                format!(
+                    "cannot read {}: {error}; use --cert-file and --key-file",
+                    file.display()
+                )
+            })
+        };
         let identity = match (tls_args.identity()?, &self.tls) {
-            (None, Some(files)) if files.ca_file.is_some() => Some((
-                read_flag_file("--tls-cert", &files.certificate)?,
-                read_flag_file("--tls-key", &files.key)?,
-            )),
+            (None, Some(files)) if files.ca_file.is_some() => {
+                Some((read(&files.certificate)?, read(&files.key)?))
+            }
             (identity, _) => identity,
         };
         tls::local_probe_config(identity)
@@ -164,7 +172,14 @@ fn find_local_member(flags: Vec<OsString>) -> Result<LocalMember, CliError> {
     let not_found = |reason: String| {
         CliError::other(reason).context("cannot find the member's address, use --endpoint")
     };
-    let invocation = config::load(flags, std::env::vars_os(), "localhost");
+    // The member has emptied any pipe among its files.
+    let invocation = config::load_with_warnings(
+        flags,
+        std::env::vars_os(),
+        "localhost",
+        user_file::read_again,
+        &mut Vec::new(),
+    );
     let invocation = invocation.map_err(|error| not_found(error.to_string()))?;
     let Invocation::Member { config, .. } = invocation else {
         return Err(not_found("no member is running on this machine".into()));
@@ -262,5 +277,20 @@ mod tests {
         ] {
             assert_eq!(dial_address(listen_address), expected);
         }
+    }
+
+    #[test]
+    fn a_configuration_that_is_no_regular_file_is_not_read_again() {
+        // Nobody writes to this pipe, so reading it would never end.
+        let (reader, _writer) = std::io::pipe().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let pipe = directory.path().join("pipe");
+        let descriptor = std::os::fd::AsRawFd::as_raw_fd(&reader);
+        std::os::unix::fs::symlink(format!("/dev/fd/{descriptor}"), &pipe).unwrap();
+        let flags = vec![format!("--config={}", pipe.display()).into()];
+        let reason = find_local_member(flags).err().unwrap().reason;
+        assert!(reason.contains("use --endpoint"), "{reason}");
+        assert!(reason.contains("not a regular file"), "{reason}");
+        assert!(find_local_member(vec!["--config=/dev/null".into()]).is_ok());
     }
 }

@@ -65,6 +65,43 @@ fn a_member_restored_from_an_older_copy_rejoins_as_a_new_one() {
     cluster.assert_same_registry();
 }
 
+/// The member learns of the rollback only while it runs, because the others are paused when it starts.
+#[test]
+fn a_restored_member_with_its_configuration_in_a_pipe_exits_instead_of_starting_again() {
+    let mut cluster = Cluster::start_with_leader_first(3, &[]);
+    let [leader, other, member] = &mut cluster.members[..] else {
+        unreachable!()
+    };
+    member.terminate();
+    let copy = member.copy_data("older");
+    for topic in ["t0", "t1"] {
+        member.start_and_wait();
+        member.create_topic(topic);
+        member.kill();
+    }
+    member.restore(&copy);
+    let pipe = member.data_path.with_file_name("pipe");
+    member.shell_prelude = format!("rm -f {0}; mkfifo {0}; {{ : >{0} & }}", pipe.display());
+    member.add_flag(&format!("--config={}", pipe.display()));
+    // Without its peers, the member learns that its data is outdated only after it has started.
+    leader.pause();
+    other.pause();
+    member.start();
+    member.wait_for_log_count("DATA: stored in", 4);
+    leader.resume();
+    other.resume();
+    assert_eq!(member.wait_for_exit(), Some(1), "{}", member.log());
+    member.wait_for_log(
+        "pipe is not a regular file, and can be read only once; start the member yourself",
+    );
+    member.start();
+    wait_until("it has rejoined", || {
+        member
+            .linearizable_topics()
+            .is_some_and(|topics| topics == ["t0", "t1"])
+    });
+}
+
 fn keep_only(data_path: &Path, kept: &[&str]) {
     for entry in std::fs::read_dir(data_path).unwrap() {
         let entry = entry.unwrap();
