@@ -17,7 +17,10 @@ spec:
       labels:
         app.kubernetes.io/name: raftlookupd
         app.kubernetes.io/component: member
-      # kustomize renames these values with the Services. The StatefulSet has the name of its headless Service.
+        # kustomize renames these two values with the Services. The StatefulSet has the name of its headless Service.
+        raftlookupd-set-name: raftlookupd
+        raftlookupd-http-service: raftlookupd-http
+      # Nothing reads these. An overlay may replace the whole map, or rely on it to add or change an entry.
       annotations:
         raftlookupd-set-name: raftlookupd
         raftlookupd-http-service: raftlookupd-http
@@ -71,11 +74,11 @@ spec:
             - name: SET_NAME
               valueFrom:
                 fieldRef:
-                  fieldPath: metadata.annotations['raftlookupd-set-name']
+                  fieldPath: metadata.labels['raftlookupd-set-name']
             - name: HTTP_SERVICE
               valueFrom:
                 fieldRef:
-                  fieldPath: metadata.annotations['raftlookupd-http-service']
+                  fieldPath: metadata.labels['raftlookupd-http-service']
             - name: POD_NAME
               valueFrom:
                 fieldRef:

@@ -12,6 +12,15 @@ data:
     orders = ["billing", "shipping"]
     audit = []
 ---
+# Separate from the topics, so that an overlay can replace those.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raftlookupd-topics-job
+data:
+  # If an overlay renames this Service, enter the new name here.
+  raftlookupd-http-service: raftlookupd-http
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -19,8 +28,8 @@ metadata:
 spec:
   template:
     metadata:
+      # Nothing reads this. An overlay may replace the whole map, or rely on it to add an entry.
       annotations:
-        # If an overlay renames this Service, enter the new name here, or add this file to the overlay's resources.
         raftlookupd-http-service: raftlookupd-http
     spec:
       restartPolicy: OnFailure
@@ -38,8 +47,9 @@ spec:
           env:
             - name: HTTP_SERVICE
               valueFrom:
-                fieldRef:
-                  fieldPath: metadata.annotations['raftlookupd-http-service']
+                configMapKeyRef:
+                  name: raftlookupd-topics-job
+                  key: raftlookupd-http-service
             - name: RAFTLOOKUPD_ENDPOINTS
               value: $(HTTP_SERVICE):4161
           securityContext:

@@ -11,14 +11,32 @@ fn pods_use_the_names_that_an_overlay_gives_to_the_services() {
     if !has_kubectl() {
         return;
     }
-    for (prefix, suffix) in [("", ""), ("live-", ""), ("", "-eu"), ("live-", "-eu")] {
+    let add = |kind: &str, path: &str, value: Value| {
+        let patch = json!([{"op": "add", "path": format!("/spec/template/metadata{path}"), "value": value}]);
+        json!({"target": {"kind": kind}, "patch": patch.to_string()})
+    };
+    // The pods of 0.11.0 had no annotations, so a patch had to add the whole map. For 0.12.0, it adds an entry.
+    let for_0_11 = [
+        add("StatefulSet", "/annotations", json!({"scrape": "true"})),
+        add("Job", "", json!({"annotations": {"scrape": "true"}})),
+    ];
+    let for_0_12 =
+        ["StatefulSet", "Job"].map(|kind| add(kind, "/annotations/scrape", json!("true")));
+    for (prefix, suffix, patches) in [
+        ("", "", &[][..]),
+        ("", "", &for_0_11),
+        ("live-", "", &for_0_11),
+        ("", "-eu", &[]),
+        ("live-", "-eu", &for_0_12),
+    ] {
         let rendered = render(
-            &json!({"resources": ["base", "topics.yaml"], "namespace": "nsq", "namePrefix": prefix, "nameSuffix": suffix}),
+            &json!({"resources": ["base", "topics.yaml"], "namespace": "nsq", "namePrefix": prefix, "nameSuffix": suffix, "patches": patches}),
         );
         let objects: String = rendered
             .iter()
-            .map(|object| expand_variables(object))
+            .map(|object| expand_variables(object, &rendered))
             .collect();
+        assert_eq!(objects.matches("scrape: \"true\"").count(), patches.len());
         let set = format!("{prefix}raftlookupd{suffix}");
         let http = format!("{prefix}raftlookupd-http{suffix}");
         let peers = [0, 1, 2].map(|n| format!("{set}-{n}={set}-{n}.{set}.nsq.svc:4162"));
@@ -89,13 +107,24 @@ fn render(kustomization: &Value) -> Vec<String> {
 }
 
 /// Fills in the variables that name Services, as the kubelet and the shell do.
-fn expand_variables(object: &str) -> String {
+fn expand_variables(object: &str, all: &[String]) -> String {
     let mut expanded = object.replace("$(POD_NAMESPACE)", "nsq");
+    let value_of = |text: &str, key: &str| {
+        let (_, rest) = text.split_once(&format!(" {key}: ")).unwrap();
+        rest.lines().next().unwrap().to_string()
+    };
     for name in ["SET_NAME", "HTTP_SERVICE"] {
         if let Some((_, source)) = object.split_once(&format!("- name: {name}\n")) {
-            let annotation = source.split('\'').nth(1).unwrap();
-            let (_, rest) = object.split_once(&format!("{annotation}: ")).unwrap();
-            let value = rest.lines().next().unwrap();
+            let value = &if source.contains("configMapKeyRef") {
+                let name = format!("\n  name: {}\n", value_of(source, "name"));
+                let config_map = all.iter().find(|other| other.contains(&name)).unwrap();
+                value_of(config_map, &value_of(source, "key"))
+            } else {
+                let path = value_of(source, "fieldPath");
+                let label = path.strip_prefix("metadata.labels['").unwrap();
+                let (_, labels) = object.split_once("\n      labels:\n").unwrap();
+                value_of(labels, label.trim_end_matches("']"))
+            };
             expanded = expanded.replace(&format!("$({name})"), value);
             expanded = expanded.replace(&format!("${{{name}}}"), value);
         }
