@@ -1,4 +1,5 @@
-//! Reads the registry's side of a survey. The number of requests does not grow with the number of healthy topics.
+//! Reads the registry's side of a survey. As long as `/names` responds, the number of requests does
+//! not grow with the number of healthy topics.
 
 use std::collections::BTreeSet;
 
@@ -57,11 +58,8 @@ impl Fleet<'_> {
             return;
         }
         // Before the registrations, or a repair that ends in between would leave its topics unexplained.
-        let has_withheld_topics = if differences.has_unlisted_topics {
-            self.has_withheld_topics().await
-        } else {
-            Ok(false)
-        };
+        let has_withheld_topics =
+            differences.has_unlisted_topics && self.has_withheld_topics().await;
         let read = self.read_registry(scope).await.map(|newer| {
             let gaps_error = registry.gaps_error.take().or(newer.gaps_error);
             *registry = Registry {
@@ -70,8 +68,7 @@ impl Fleet<'_> {
             };
         });
         record_error(registry, "the registry a second time", read);
-        let read = has_withheld_topics.map(|found| registry.has_withheld_topics = found);
-        record_error(registry, "the state of repairs", read);
+        registry.has_withheld_topics = has_withheld_topics;
         let topics = differences
             .topics_with_unlisted_channels
             .iter()
@@ -80,17 +77,25 @@ impl Fleet<'_> {
         record_error(registry, "the pending channels", read);
     }
 
-    async fn has_withheld_topics(&self) -> Result<bool, CliError> {
+    /// A member that does not say counts as having none, because a proxy for readers may refuse its status.
+    async fn has_withheld_topics(&self) -> bool {
         let (first, all) = tokio::join!(self.cluster.status(), self.cluster.statuses());
         let mut repairs = all
             .into_values()
-            .chain([first?])
+            .chain(first)
             .filter_map(|status| status.repairs);
-        Ok(repairs.any(|repairs| repairs.withheld_registrations > 0))
+        repairs.any(|repairs| repairs.withheld_registrations > 0)
     }
 
     async fn read_committed_channels(&self, registry: &mut Registry) -> Result<(), CliError> {
-        for (topic, channels) in self.cluster.names().await?.topics {
+        let Ok(names) = self.cluster.names().await else {
+            // Older members lack this route, and a proxy may refuse it in any way. Other errors will show again.
+            let topics = Vec::from_iter(registry.listed.keys().cloned());
+            return self
+                .read_channels(registry, topics.iter().map(String::as_str))
+                .await;
+        };
+        for (topic, channels) in names.topics {
             registry
                 .listed
                 .insert(topic, channels.into_iter().collect());

@@ -445,7 +445,7 @@ impl Site {
                 .nsqds_without(channel)
                 .into_iter()
                 .any(|index| !self.is_silent(index));
-            if is_visible && !self.proxy.has_failed_at(&["/names", "/channels"]) {
+            if is_visible && !self.proxy.has_failed_at(&["/channels"]) {
                 let is_gap = *channel == "shipping" && !self.proxy.has_failed_at(&["/pinned"]);
                 let kind = if is_gap { "(channel-gap)" } else { "(channel-" };
                 expected.push((format!("orders/{channel}"), kind.into()));
@@ -512,8 +512,11 @@ impl Proxy {
 
     fn respond(&self, port: u16, target: &str) -> (u16, String) {
         let path = target.split('?').next().unwrap();
-        if self.failing_path == Some(path) {
-            self.has_failed.store(true, Ordering::Relaxed);
+        // Without /names, commands read the channels topic by topic. So that route matters only together with /channels.
+        let is_names_failing = path == "/names" && self.failing_path == Some("/channels");
+        if self.failing_path == Some(path) || is_names_failing {
+            self.has_failed
+                .fetch_or(path != "/names", Ordering::Relaxed);
             if self.hangs {
                 std::thread::sleep(MEMBER_HANG_TIME);
             }

@@ -2,10 +2,11 @@
 
 use serde_json::json;
 
+use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
-use crate::support::{assert_contains, free_port};
+use crate::support::{assert_contains, free_port, http, mock_http};
 
 /// Starts a member at which `orders/billing` is declared.
 fn start() -> Member {
@@ -338,4 +339,35 @@ fn of_what_only_the_nsqds_know_just_an_unlisted_topic_fails_the_doctor() {
         .expect_stdout(1, "(topic-unlisted)");
     member.cli("doctor orders").expect_code(0);
     assert!(!nsqd.was_changed());
+}
+
+#[test]
+fn queues_needs_neither_the_names_nor_the_routes_of_the_cluster() {
+    let member = start();
+    let _nsqd = ImitatedNsqd::start(&member, &["orders/billing", "mails/send"]);
+    member.post_ok("/channel/create?topic=orders&channel=leftover");
+    member.post_ok("/topic/delete?topic=mails");
+    let queues_without = |refused: &'static [&str]| {
+        let port = member.http_port;
+        let proxy = mock_http::Server::start(move |_, target, _| {
+            if refused.iter().any(|start| target.starts_with(start)) {
+                return (403, "Forbidden".into());
+            }
+            let response = http::get_with_long_timeout(port, target).unwrap();
+            (response.status, response.body)
+        });
+        run_cli(&[proxy.port], &["queues", "--output=json"])
+    };
+    let direct = queues_without(&[])
+        .expect_stdout(0, "unlisted")
+        .expect_stdout(0, "leftover");
+    assert_eq!(
+        queues_without(&["/cluster/", "/names"])
+            .expect_code(0)
+            .json(),
+        direct.json()
+    );
+    let blind =
+        queues_without(&["/names", "/channels"]).expect_stderr(3, "cannot check the channels");
+    assert_eq!(blind.json()["complete"], false);
 }
