@@ -539,7 +539,7 @@ pub struct ClusterHealth {
     /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// Certificates that expire within two weeks, and a clock that differs from the cluster's time, one sentence each.
+    /// Certificates that expire soon, and a clock that differs from the cluster's time, one sentence each.
     /// Notices do not affect `healthy`.
     #[serde(default)]
     pub notices: Vec<String>,

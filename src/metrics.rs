@@ -14,6 +14,7 @@ mod repairs;
 mod sessions;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -48,7 +49,7 @@ pub(crate) struct Metrics {
     repairs: RepairMetrics,
     started_at: SystemTime,
     /// By the flag that names the file, in seconds.
-    certificate_expiries: Mutex<BTreeMap<&'static str, u64>>,
+    certificate_periods: Mutex<BTreeMap<&'static str, Range<u64>>>,
     /// Held by the scrape in progress.
     scrape_permit: Arc<Semaphore>,
 }
@@ -87,7 +88,7 @@ impl Metrics {
             repairs: RepairMetrics::default(),
             started_at: SystemTime::now(),
             backups: BackupMetrics::default(),
-            certificate_expiries: Mutex::default(),
+            certificate_periods: Mutex::default(),
             scrape_permit: Arc::new(Semaphore::new(1)),
         }
     }
@@ -114,14 +115,14 @@ impl Metrics {
         self.commands.record(command, result, elapsed);
     }
 
-    /// Records when the certificate in a file expires, in seconds. The flag names the file.
-    pub(crate) fn set_certificate_expiry(&self, flag: &'static str, seconds: u64) {
-        self.certificate_expiries.lock().insert(flag, seconds);
+    /// Records the validity period of the certificate in a file, in seconds. The flag names the file.
+    pub(crate) fn set_certificate_period(&self, flag: &'static str, period: Range<u64>) {
+        self.certificate_periods.lock().insert(flag, period);
     }
 
-    /// The recorded expiries of certificates, by flag.
-    pub(crate) fn certificate_expiries(&self) -> BTreeMap<&'static str, u64> {
-        self.certificate_expiries.lock().clone()
+    /// The recorded validity periods of certificates, by flag.
+    pub(crate) fn certificate_periods(&self) -> BTreeMap<&'static str, Range<u64>> {
+        self.certificate_periods.lock().clone()
     }
 
     /// Waits until no other scrape is in progress. Returns `None` if that takes too long.
@@ -159,7 +160,7 @@ impl Metrics {
         self.repairs.encode(&mut encoder, input.repairs);
         self.http.encode(&mut encoder, input);
         self.backups.encode(&mut encoder);
-        process::encode_certificates(&mut encoder, self.certificate_expiries());
+        process::encode_certificates(&mut encoder, &self.certificate_periods());
         encoder.finish()
     }
 }

@@ -332,7 +332,12 @@ groups:
           runbook: docs/monitoring.md#raftlookupdbackupold
 
       - alert: RaftlookupdCertificateExpires
-        expr: nsqlookup_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        # The last two weeks, or the last quarter of a shorter lifetime. Members before 0.13.0 lack the second metric.
+        expr: |
+          nsqlookup_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          unless
+          nsqlookup_certificate_expiry_timestamp_seconds - time()
+            >= (nsqlookup_certificate_expiry_timestamp_seconds - nsqlookup_certificate_not_before_timestamp_seconds) / 4
         labels:
           severity: warning
         annotations:

@@ -51,6 +51,29 @@ tests:
               runbook: docs/monitoring.md#raftlookupdcertificateexpires
 
   - interval: 1h
+    name: A certificate for two days expires soon only in its last twelve hours
+    input_series:
+      - series: 'nsqlookup_certificate_expiry_timestamp_seconds{job="raftlookupd",instance="a:4161",file="tls-cert"}'
+        values: '172800x48'
+      - series: 'nsqlookup_certificate_not_before_timestamp_seconds{job="raftlookupd",instance="a:4161",file="tls-cert"}'
+        values: '0x48'
+    alert_rule_test:
+      - eval_time: 35h
+        alertname: RaftlookupdCertificateExpires
+        exp_alerts: []
+      - eval_time: 37h
+        alertname: RaftlookupdCertificateExpires
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: raftlookupd
+              instance: a:4161
+              file: tls-cert
+            exp_annotations:
+              summary: "The certificate in --tls-cert of a:4161 expires in 11h 0m 0s"
+              runbook: docs/monitoring.md#raftlookupdcertificateexpires
+
+  - interval: 1h
     name: A recent backup of one cluster does not count for another
     input_series:
       - series: 'nsqlookup_backup_last_success_timestamp_seconds{job="raftlookupd",namespace="live",instance="a"}'

@@ -2,6 +2,7 @@
 //! when certificates expire; and scheduled backups.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -183,12 +184,18 @@ fn encode_scrub(encoder: &mut Encoder, status: &Status) {
     );
 }
 
-pub(super) fn encode_certificates(encoder: &mut Encoder, expiries: BTreeMap<&str, u64>) {
+pub(super) fn encode_certificates(encoder: &mut Encoder, periods: &BTreeMap<&str, Range<u64>>) {
     encoder.gauge_by_label(
         "nsqlookup_certificate_expiry_timestamp_seconds",
         "Unix time at which a certificate expires, in seconds, by the flag that names its file",
         "file",
-        expiries,
+        periods.iter().map(|(flag, period)| (*flag, period.end)),
+    );
+    encoder.gauge_by_label(
+        "nsqlookup_certificate_not_before_timestamp_seconds",
+        "Unix time from which that certificate is valid, in seconds",
+        "file",
+        periods.iter().map(|(flag, period)| (*flag, period.start)),
     );
 }
 

@@ -2,6 +2,7 @@
 //! not in use, such as the next or the previous CA. PURE.
 
 use std::iter::{once, zip};
+use std::ops::Range;
 use std::slice;
 
 use rustls::crypto::CryptoProvider;
@@ -11,13 +12,13 @@ use webpki::{EndEntityCert, KeyUsage};
 use crate::security::pem::{Authorities, Identity};
 use crate::security::x509::validity;
 
-/// When the certificates in use expire, in seconds since the Unix epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The validity periods that end first among the certificates in use, in seconds since the Unix epoch.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Expiries {
-    /// The earliest expiry of the member's certificate and its intermediate CAs.
-    pub(super) certificate: Option<u64>,
-    /// The expiry of the CA in the CA file.
-    pub(super) ca: Option<u64>,
+    /// That of the member's certificate, or of one of its intermediate CAs.
+    pub(super) certificate: Option<Range<u64>>,
+    /// That of the CA in the CA file.
+    pub(super) ca: Option<Range<u64>>,
 }
 
 impl Expiries {
@@ -33,8 +34,8 @@ impl Expiries {
         verified.unwrap_or_else(|| Expiries {
             certificate: once(&identity.certificate)
                 .chain(&identity.intermediates)
-                .filter_map(expiry)
-                .min(),
+                .filter_map(period)
+                .min_by_key(expiry),
             ca: authorities.and_then(|cas| next_expiry(&cas.certificates, now)),
         })
     }
@@ -62,22 +63,35 @@ fn of_verified_chain(
             )
             .ok()?;
         let intermediates = path.intermediate_certificates();
-        let expiries = intermediates.filter_map(|certificate| expiry(&certificate.der()));
+        let periods = intermediates.filter_map(|certificate| period(&certificate.der()));
         Some(Expiries {
-            certificate: expiries.chain(expiry(&identity.certificate)).min(),
-            ca: expiry(ca),
+            certificate: periods
+                .chain(period(&identity.certificate))
+                .min_by_key(expiry),
+            ca: period(ca),
         })
     });
-    chains.max_by_key(|chain| (chain.certificate.min(chain.ca), chain.ca))
+    chains.max_by_key(|chain| {
+        let [certificate, ca] =
+            [&chain.certificate, &chain.ca].map(|period| period.as_ref().map(expiry));
+        (certificate.min(ca), ca)
+    })
 }
 
 /// If no CA has issued the member's own certificate, clients may use any CA that has not expired yet.
-fn next_expiry(cas: &[CertificateDer<'_>], now: UnixTime) -> Option<u64> {
-    let expiries = || cas.iter().filter_map(expiry);
-    let next = expiries().filter(|expiry| *expiry >= now.as_secs()).min();
-    next.or_else(|| expiries().max())
+fn next_expiry(cas: &[CertificateDer<'_>], now: UnixTime) -> Option<Range<u64>> {
+    let periods = || cas.iter().filter_map(period);
+    let valid = periods().filter(|period| period.end >= now.as_secs());
+    valid
+        .min_by_key(expiry)
+        .or_else(|| periods().max_by_key(expiry))
 }
 
-fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
-    Some(validity(certificate)?.not_after.as_secs())
+fn period(certificate: &CertificateDer<'_>) -> Option<Range<u64>> {
+    let validity = validity(certificate)?;
+    Some(validity.not_before.as_secs()..validity.not_after.as_secs())
+}
+
+fn expiry(period: &Range<u64>) -> u64 {
+    period.end
 }

@@ -3,6 +3,7 @@
 //! Members report their expiries among their settings, where members of version 0.3.0 ignore them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use raftlookupd_raft::health::{CommonSetting, human_duration};
@@ -10,34 +11,37 @@ use rustls::pki_types::UnixTime;
 
 use crate::security::describe::format_time;
 
-/// The same period as that of the alert `RaftlookupdCertificateExpires`.
-const WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
+/// A certificate expires soon in the last two weeks, or in the last quarter of a shorter lifetime: a certificate for a few
+/// days is renewed by a program, which acts before then. The alert `RaftlookupdCertificateExpires` has the same rule.
+const MAX_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
+const LIFETIME_DIVISOR: u64 = 4;
 
-/// Members of other versions recognize this text, so it must not change.
-const SETTING_PREFIX: &str = "the expiry of --";
+/// Members of other versions recognize these texts, so they must not change.
+const EXPIRY_PREFIX: &str = "the expiry of --";
+const START_PREFIX: &str = "the start of the validity of --";
 
-/// The setting that reports when the certificate in the file of a flag expires, in seconds since the Unix epoch.
-pub(crate) fn expiry_setting(flag: &str, seconds: u64) -> CommonSetting {
-    CommonSetting {
-        flag: format!("{SETTING_PREFIX}{flag}"),
-        value: seconds.to_string(),
-    }
-}
-
-/// The content of an [`expiry_setting`].
-struct CertificateExpiry<'a> {
-    flag: &'a str,
-    expiry: u64,
-}
-
-impl<'a> CertificateExpiry<'a> {
-    /// Returns `None` for any other setting.
-    fn decode(setting: &'a CommonSetting) -> Option<Self> {
-        Some(CertificateExpiry {
-            flag: setting.flag.strip_prefix(SETTING_PREFIX)?,
-            expiry: setting.value.parse().ok()?,
+/// The settings that report the validity period of the certificate in the file of each flag, in seconds since the Unix epoch.
+pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<CommonSetting> {
+    let to_settings = |(flag, period): (&str, Range<u64>)| {
+        [(EXPIRY_PREFIX, period.end), (START_PREFIX, period.start)].map(|(prefix, seconds)| {
+            CommonSetting {
+                flag: format!("{prefix}{flag}"),
+                value: seconds.to_string(),
+            }
         })
-    }
+    };
+    periods.into_iter().flat_map(to_settings).collect()
+}
+
+/// The times in the settings with this prefix, by flag.
+fn decode<'a>(settings: &'a [CommonSetting], prefix: &str) -> BTreeMap<&'a str, u64> {
+    let decode = |setting: &'a CommonSetting| {
+        Some((
+            setting.flag.strip_prefix(prefix)?,
+            setting.value.parse().ok()?,
+        ))
+    };
+    settings.iter().filter_map(decode).collect()
 }
 
 /// One sentence for each certificate that has expired or expires soon, the earliest first. `now` is in seconds since
@@ -45,10 +49,14 @@ impl<'a> CertificateExpiry<'a> {
 pub(crate) fn expiry_warnings(members: &[(String, Vec<CommonSetting>)], now: u64) -> Vec<String> {
     let mut expiring: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
     for (member, settings) in members {
-        for setting in settings {
-            if let Some(CertificateExpiry { flag, expiry }) = CertificateExpiry::decode(setting)
-                && expiry.saturating_sub(now) < WARNING_PERIOD.as_secs()
-            {
+        let starts = decode(settings, START_PREFIX);
+        for (flag, expiry) in decode(settings, EXPIRY_PREFIX) {
+            // Members before 0.13.0 report no start.
+            let lifetime = expiry.saturating_sub(starts.get(flag).copied().unwrap_or(0));
+            let warning_period = MAX_WARNING_PERIOD
+                .as_secs()
+                .min(lifetime / LIFETIME_DIVISOR);
+            if expiry < now.saturating_add(warning_period) {
                 expiring.entry((expiry, flag)).or_default().insert(member);
             }
         }
@@ -76,11 +84,11 @@ mod tests {
     #[test]
     fn certificates_are_reported_from_two_weeks_before_their_expiry() {
         let member = |name: &str, day| {
-            let ca = expiry_setting("peer-tls-root-ca-file", 110 * DAY);
-            (
-                name.to_string(),
-                vec![expiry_setting("tls-cert", day * DAY), ca],
-            )
+            let periods = [
+                ("tls-cert", 0..day * DAY),
+                ("peer-tls-root-ca-file", 0..110 * DAY),
+            ];
+            (name.to_string(), expiry_settings(periods.into()))
         };
         let members = [
             member("b", 114),
@@ -98,13 +106,34 @@ mod tests {
     }
 
     #[test]
-    fn the_setting_is_that_of_released_versions() {
+    fn a_short_lived_certificate_is_reported_in_the_last_quarter_of_its_lifetime() {
+        const HOUR: u64 = 3_600;
+        let expiry = 1_000 * DAY;
+        for (lifetime, warning_period) in
+            [(DAY, 6 * HOUR), (6 * DAY, 36 * HOUR), (90 * DAY, 14 * DAY)]
+        {
+            let settings = expiry_settings([("tls-cert", expiry - lifetime..expiry)].into());
+            let members = [("a".to_string(), settings)];
+            let count = |left: u64| expiry_warnings(&members, expiry - left).len();
+            assert_eq!(
+                [lifetime, warning_period, warning_period - 1].map(count),
+                [0, 0, 1]
+            );
+            assert_eq!(expiry_warnings(&members, expiry + 1).len(), 1);
+        }
+    }
+
+    #[test]
+    fn the_setting_of_released_versions_is_still_sent_and_enough() {
         let released = CommonSetting {
             flag: "the expiry of --tls-cert".into(),
-            value: "86400".into(),
+            value: (1_000 * DAY).to_string(),
         };
-        assert_eq!(expiry_setting("tls-cert", DAY), released);
-        let decoded = CertificateExpiry::decode(&released).unwrap();
-        assert_eq!((decoded.flag, decoded.expiry), ("tls-cert", DAY));
+        assert!(expiry_settings([("tls-cert", 1..1_000 * DAY)].into()).contains(&released));
+        let members = [("old".to_string(), vec![released])];
+        assert_eq!(
+            [986, 987].map(|day| expiry_warnings(&members, day * DAY).len()),
+            [0, 1]
+        );
     }
 }

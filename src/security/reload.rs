@@ -1,5 +1,6 @@
 //! Holds a value that is parsed from files, and reloads it when they change.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(super) type FlaggedFile = (&'static str, PathBuf);
 /// A value, and what is known about its files.
 pub(super) struct Loaded<T> {
     pub(super) value: T,
-    /// The index of each file with a certificate, and its expiry in seconds since the Unix epoch.
-    pub(super) expiries: Vec<(usize, u64)>,
+    /// The index of each file with a certificate, and its validity period in seconds since the Unix epoch.
+    pub(super) expiries: Vec<(usize, Range<u64>)>,
     /// A warning about a possibly unintended setting, for the log.
     pub(super) warning: Option<String>,
 }
@@ -110,10 +111,10 @@ impl<T: Send + Sync> Reloadable<T> {
         self.current.subscribe()
     }
 
-    fn report(&self, expiries: &[(usize, u64)], warning: Option<String>) {
-        for (index, seconds) in expiries {
+    fn report(&self, expiries: &[(usize, Range<u64>)], warning: Option<String>) {
+        for (index, period) in expiries {
             if let Some((flag, _)) = self.files.get(*index) {
-                self.metrics.set_certificate_expiry(flag, *seconds);
+                self.metrics.set_certificate_period(flag, period.clone());
             }
         }
         if let Some(warning) = warning {
@@ -243,7 +244,7 @@ mod tests {
         let text = String::from_utf8_lossy(&contents[0]);
         let value = text.trim().parse().map_err(|_| "no number".to_string())?;
         Ok(Loaded {
-            expiries: vec![(0, 7)],
+            expiries: vec![(0, 0..7)],
             ..Loaded::new(value)
         })
     }

@@ -13,6 +13,7 @@
 //! | peers: not valid for this member's host | warning | error, unless the previous one was not either |
 
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::ServerCertVerifier;
@@ -243,7 +244,7 @@ fn build_server(
 }
 
 /// The files are the certificate, the key and the CA file.
-fn by_file_index(expiries: Expiries) -> Vec<(usize, u64)> {
+fn by_file_index(expiries: Expiries) -> Vec<(usize, Range<u64>)> {
     [(0, expiries.certificate), (2, expiries.ca)]
         .into_iter()
         .filter_map(|(index, expiry)| Some((index, expiry?)))

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::listen;
 use crate::security::InterfaceSecurity;
-use crate::security::expiry::{expiry_setting, expiry_warnings};
+use crate::security::expiry::{expiry_settings, expiry_warnings};
 use crate::text::durations::unix_millis;
 use crate::text::user_file;
 use crate::version;
@@ -52,9 +52,10 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
         };
         let _ = timeout(RESOLVE_TIMEOUT, checks).await;
     }
-    let expiries = metrics.certificate_expiries().into_iter();
-    let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
-    let members = [(config.name().into(), expiries.collect())];
+    let members = [(
+        config.name().into(),
+        expiry_settings(metrics.certificate_periods()),
+    )];
     for warning in expiry_warnings(&members, unix_millis() / 1000) {
         tracing::warn!("{warning}");
     }

@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::repair::ChannelRepair;
 use crate::nsqd::repair::warnings::repair_setting;
-use crate::security::expiry::expiry_setting;
+use crate::security::expiry::expiry_settings;
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,8 +53,7 @@ impl SettingsExchange {
             .auth
             .iter()
             .flat_map(|auth| auth.inspect(from_access_rules));
-        let expiries = self.metrics.certificate_expiries().into_iter();
-        let expiries = expiries.map(|(flag, seconds)| expiry_setting(flag, seconds));
+        let expiries = expiry_settings(self.metrics.certificate_periods());
         let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
         let repairs = repair_setting(
             self.repair

@@ -175,7 +175,9 @@ fn the_expiries_are_those_of_the_chain_in_use() {
     let (retired, old, new) = (ca(2020), ca(2031), ca(2200));
     let all = [&retired, &old, &new];
     let expiries = |identity| load_peer(&files(identity, &all), None).unwrap().expiries;
-    let years = |certificate, ca| [(0, start_of(certificate)), (2, start_of(ca))];
+    // rcgen's certificates are valid from 1975.
+    let until = |year| start_of(1975)..start_of(year);
+    let years = |certificate, ca| [(0, until(certificate)), (2, until(ca))];
     assert_eq!(expiries(issue(Some(&old), GOOD)), years(2100, 2031));
     assert_eq!(expiries(issue(Some(&new), GOOD)), years(2100, 2200));
 
