@@ -379,9 +379,9 @@ pub enum Effect {
     Abandoned {
         /// Their number.
         count: usize,
-        /// Those that no other member has either.
-        unlisted: Vec<Arc<ProducerId>>,
     },
+    /// These abandoned producers are now unlisted, because no other member has them either.
+    Unlisted(Vec<Arc<ProducerId>>),
     /// An nsqd spends most of its time waiting for commits. Reported once for each session.
     NsqdHeldUp(ProducerId),
 }

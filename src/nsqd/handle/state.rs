@@ -113,7 +113,8 @@ impl OwnerState {
                     remote_addresses,
                 } => self.log_duplicate(&producer, remote_addresses),
                 Effect::ActivityChanged(producer, active) => self.report_active(&producer, active),
-                Effect::Abandoned { count, unlisted } => self.report_abandoned(count, &unlisted),
+                Effect::Abandoned { count } => self.count_abandoned(count),
+                Effect::Unlisted(producers) => log_unlisted(&producers),
                 Effect::NsqdHeldUp(producer) => self.log_held_up(&producer),
             }
         }
@@ -169,19 +170,20 @@ impl OwnerState {
         }
     }
 
-    fn report_abandoned(&self, count: usize, unlisted: &[Arc<ProducerId>]) {
-        if !unlisted.is_empty() {
-            let named = unlisted.iter().take(MAX_NAMED_NSQDS);
-            tracing::warn!(
-                nsqds = unlisted.len(),
-                examples = Vec::from_iter(named.map(|id| producer_address(id))).join(","),
-                "nsqds registered before the restart did not reconnect, unlisting them"
-            );
-        }
+    fn count_abandoned(&self, count: usize) {
         for _ in 0..count {
             self.metrics.record_session_event(SessionEvent::Abandoned);
         }
     }
+}
+
+fn log_unlisted(producers: &[Arc<ProducerId>]) {
+    let named = producers.iter().take(MAX_NAMED_NSQDS);
+    tracing::warn!(
+        nsqds = producers.len(),
+        examples = Vec::from_iter(named.map(|id| producer_address(id))).join(","),
+        "nsqds registered before the restart did not reconnect, unlisting them"
+    );
 }
 
 /// Formats a producer for the log, as the address that consumers dial.

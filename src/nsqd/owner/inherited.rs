@@ -92,18 +92,13 @@ impl Owner {
             MAX_ABANDONED_PER_TICK,
         );
         found.extend(self.find_not_reconnected(local, db));
-        let (mut count, mut unlisted) = (0, Vec::new());
+        let mut count = 0;
         for id in found {
             let id = self.intern_id(id);
-            if self.queue_detach(&id) {
-                count += 1;
-                // Behind a load balancer, the nsqd has usually moved to another member.
-                let is_last_attachment = db.attachment_times(&id).count() == 1;
-                unlisted.extend(is_last_attachment.then_some(id));
-            }
+            count += usize::from(self.queue_detach(&id));
         }
         if count > 0 {
-            self.effects.push(Effect::Abandoned { count, unlisted });
+            self.effects.push(Effect::Abandoned { count });
         }
         for (id, ended) in self.disconnects_to_commit(local, db) {
             // As if the session had ended in this incarnation. Unlike the removal of an abandoned attachment, that is
@@ -136,12 +131,24 @@ impl Owner {
             return false;
         }
         producer.kept_claims = KeptClaims::None;
-        producer.session_end = SessionEnd::ByMember {
+        producer.session_end = SessionEnd::Abandoned {
             at: self.now.cluster,
         };
         let is_new = !producer.is_queued;
         self.enqueue(id);
         is_new
+    }
+
+    /// Reports an abandoned nsqd whose `Detach` was just applied, unless another member still has it. Behind a load balancer,
+    /// it has usually moved. Only the last `Detach` shows that, if all members have restarted and give it up at once.
+    pub(super) fn report_if_unlisted(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+        if db.attachment_times(id).next().is_some() {
+            return;
+        }
+        match self.effects.last_mut() {
+            Some(Effect::Unlisted(others)) => others.push(id.clone()),
+            _ => self.effects.push(Effect::Unlisted(vec![id.clone()])),
+        }
     }
 
     /// Finds inherited attachments whose nsqds have not reconnected to any member within their grace period.

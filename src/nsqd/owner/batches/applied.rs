@@ -10,6 +10,7 @@ use raftlookupd_raft::storage::registry::db::{
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
+use crate::nsqd::owner::producer::session_end::SessionEnd;
 use crate::nsqd::owner::producer::{ProposedChange, Withdrawal};
 use crate::nsqd::owner::session::Channels;
 use crate::nsqd::owner::{Now, Owner};
@@ -190,6 +191,9 @@ impl Owner {
             }
             ProposedChange::Detached(_) => {
                 disagrees = recorded().is_some();
+                if matches!(producer.session_end, SessionEnd::Abandoned { .. }) {
+                    self.report_if_unlisted(&id, db);
+                }
             }
             ProposedChange::Vacated(_) => {
                 disagrees = recorded().is_some_and(|known| !known.vacant);

@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | `None` | stays | `ByNsqd` or `ByMember` | stays |
 //! | `ByNsqd` | `Reconnected` | | |
-//! | `ByMember` | `None` | | |
+//! | `ByMember`, `Abandoned` | `None` | | |
 //! | `Reconnected` | stays | `ByNsqd` or `ByMember` | `None` |
 //!
 //! The end of a session that is not the last leads to `None`.
@@ -21,8 +21,10 @@ pub(in crate::nsqd::owner) enum SessionEnd {
     None,
     /// The nsqd has closed its last session, which is the only evidence that it has stopped.
     ByNsqd { at: UnixMillis },
-    /// This member has closed the last session, or has given up waiting for the nsqd of an earlier incarnation.
+    /// This member has closed the last session.
     ByMember { at: UnixMillis },
+    /// This member has given up waiting for the nsqd of an earlier incarnation.
+    Abandoned { at: UnixMillis },
     /// The nsqd had closed its last session, and has a new one. The registry may still have the names of the old one.
     Reconnected,
 }
@@ -31,7 +33,9 @@ impl SessionEnd {
     pub(in crate::nsqd::owner) fn on_session_opened(&mut self) {
         *self = match self {
             SessionEnd::ByNsqd { .. } | SessionEnd::Reconnected => SessionEnd::Reconnected,
-            SessionEnd::ByMember { .. } | SessionEnd::None => SessionEnd::None,
+            SessionEnd::ByMember { .. } | SessionEnd::Abandoned { .. } | SessionEnd::None => {
+                SessionEnd::None
+            }
         };
     }
 
@@ -59,7 +63,9 @@ impl SessionEnd {
     /// When the last session ended; `None` while a session is open.
     pub(in crate::nsqd::owner) fn ended_at(self) -> Option<UnixMillis> {
         match self {
-            SessionEnd::ByNsqd { at } | SessionEnd::ByMember { at } => Some(at),
+            SessionEnd::ByNsqd { at }
+            | SessionEnd::ByMember { at }
+            | SessionEnd::Abandoned { at } => Some(at),
             SessionEnd::None | SessionEnd::Reconnected => None,
         }
     }
