@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::select_all;
 use raftlookupd_raft::UnusableFiles;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -182,9 +182,16 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
     }
 }
 
-/// Keeps all values up to date. Each has its own loop, so that a file whose read hangs delays no other value.
+/// Keeps all values up to date. Each has its own loop, so that a file whose read hangs delays no other value. There must be
+/// at least one.
 pub(super) async fn reload_all(reloadables: Vec<Box<dyn Reload>>) {
-    join_all(reloadables.into_iter().map(reload_loop)).await;
+    // The end of any loop ends this task, and so the member. It would otherwise go on accepting a revoked token.
+    select_all(
+        reloadables
+            .into_iter()
+            .map(|one| Box::pin(reload_loop(one))),
+    )
+    .await;
 }
 
 /// Polls a value's files for changes. SIGHUP forces a reload.
@@ -208,7 +215,7 @@ async fn reload_loop(mut reloadable: Box<dyn Reload>) {
         });
         match checked.await {
             Ok(again) => reloadable = again,
-            // The runtime is shutting down.
+            // The reload has panicked, or the runtime is shutting down.
             Err(_) => return,
         }
     }
@@ -376,5 +383,19 @@ mod tests {
         let changed = tokio::time::timeout(60 * RELOAD_POLL_INTERVAL, value.changed());
         changed.await.unwrap().unwrap();
         assert_eq!(*value.borrow(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_in_one_reload_ends_the_task() {
+        struct Panicking(bool);
+        impl Reload for Panicking {
+            fn reload_if_changed(&mut self, _: bool) {
+                assert!(!self.0, "this panic is expected");
+            }
+        }
+        let task = reload_all(vec![Box::new(Panicking(false)), Box::new(Panicking(true))]);
+        tokio::time::timeout(60 * RELOAD_POLL_INTERVAL, task)
+            .await
+            .unwrap();
     }
 }
