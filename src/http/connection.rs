@@ -140,10 +140,13 @@ pub(super) async fn serve(
 }
 
 fn asks_to_close<B>(request: &Request<B>) -> bool {
-    match request.headers().get(CONNECTION) {
-        Some(value) => value.as_bytes().eq_ignore_ascii_case(b"close"),
-        None => request.version() == Version::HTTP_10,
-    }
+    let has_option = |wanted: &[u8]| {
+        let lists = request.headers().get_all(CONNECTION).iter();
+        lists
+            .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
+            .any(|option| option.trim_ascii().eq_ignore_ascii_case(wanted))
+    };
+    has_option(b"close") || request.version() == Version::HTTP_10 && !has_option(b"keep-alive")
 }
 
 fn log_connection_error(remote: SocketAddr, error: &hyper::Error, metrics: &Metrics) {
@@ -456,5 +459,27 @@ mod tests {
         assert!(
             started_at.elapsed() >= LINGER_TIMEOUT && started_at.elapsed() < 2 * LINGER_TIMEOUT
         );
+    }
+
+    #[test]
+    fn the_connection_header_is_a_list() {
+        for (version, headers, closes) in [
+            (Version::HTTP_11, &[][..], false),
+            (Version::HTTP_11, &["TE, Close"], true),
+            (Version::HTTP_11, &["TE", "close"], true),
+            (Version::HTTP_11, &["closed, keep-alive"], false),
+            (Version::HTTP_10, &["TE"], true),
+            (Version::HTTP_10, &["TE,Keep-Alive"], false),
+        ] {
+            let request = Request::builder().version(version);
+            let request = headers
+                .iter()
+                .fold(request, |request, value| request.header(CONNECTION, *value));
+            assert_eq!(
+                asks_to_close(&request.body(()).unwrap()),
+                closes,
+                "{headers:?}"
+            );
+        }
     }
 }

@@ -11,9 +11,9 @@
 //!    evict all other connections before their first request.
 //! 4. A connection of the client that has the most. So however many connections some clients open, others are served.
 //!
-//! The limit per client costs a client that keeps to it no request. Such a client reconnects as soon as it has the last
-//! response of a *closing* connection, which is before the member sees the close. So those connections do not count,
-//! up to as many as the limit itself.
+//! A client reconnects as soon as it has its last response, which is before the member sees the close. So a connection that is
+//! known to be *closing*, from `Connection: close`, does not count towards the limit per client, up to as many as the limit
+//! itself. A client that closes without saying so can still be refused at exactly its limit.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
