@@ -4,13 +4,15 @@ use std::path::Path;
 
 use crate::text::user_file;
 
-/// Replaces the system's bundle of trusted CAs, as in OpenSSL and Go.
+/// Names a further bundle of trusted CAs. In OpenSSL and Go, it replaces the system's bundle instead.
 const CA_BUNDLE_VAR: &str = "SSL_CERT_FILE";
 
-/// The system's bundle of trusted CAs: on Debian and Alpine, and on Fedora.
-const SYSTEM_CA_BUNDLES: [&str; 2] = [
+/// The system's bundle of trusted CAs: on Debian, on Fedora, on openSUSE, and on Alpine and macOS.
+const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
 ];
 
 /// The system's CAs, and those in the file that the environment names. The variable may be meant for another program, so
