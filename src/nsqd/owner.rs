@@ -83,11 +83,13 @@
 //!   (64). At a limit, the session with the most changes, or the one that has been silent longest, is closed.
 //! - The caller passes the time and the current registry. [`Owner::applied`] has been called for
 //!   every change of that registry.
+//! - Whatever is stored twice agrees after each call: see [`Owner::check_invariants`].
 
 mod batches;
 mod commands;
 mod grace_period;
 mod inherited;
+mod invariants;
 mod outage;
 mod producer;
 mod queries;

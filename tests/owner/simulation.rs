@@ -20,6 +20,7 @@
 //! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim.
+//! - After each step, the owner's own invariants hold.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
 //!   undecided, and the log does not grow.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
-use super::producer::{ProducerState, ProposedChange};
+use super::producer::{ProducerState, ProposedChange, UndecidedChanges};
 use super::receipts::Receipt;
 use super::waiting::budget::SampleStart;
 use super::{MonotonicTime, Owner, STALL_TIMEOUT};
@@ -254,12 +254,6 @@ impl Owner {
     pub(super) fn changing_producers(
         &self,
     ) -> impl Iterator<Item = (&Arc<ProducerId>, &ProducerState)> {
-        debug_assert!(
-            self.producers
-                .values()
-                .all(|producer| producer.has_changed_recently || !producer.is_changing()),
-            "a producer is changing, but was not marked"
-        );
         let recent = self.batches.recently_changed.iter();
         recent
             .filter_map(|id| self.producers.get_key_value(id))
@@ -270,5 +264,53 @@ impl Owner {
         if let Some(id) = self.batches.audit.tick(&mut self.producers) {
             self.enqueue_without_revision(&id);
         }
+    }
+
+    /// Checks the queue, the marks of changing producers, and that the undecided changes are those of the batches and receipts.
+    pub(super) fn check_batch_invariants(&self) {
+        let mut undecided = BTreeMap::<_, UndecidedChanges>::new();
+        let proposed = self
+            .batches
+            .in_flight
+            .iter()
+            .flat_map(|batch| &batch.changes);
+        for change in self
+            .unapplied_receipts()
+            .map(Receipt::change)
+            .chain(proposed.cloned())
+        {
+            undecided
+                .entry(change.producer().clone())
+                .or_default()
+                .insert(&change);
+        }
+        for (id, producer) in self.producers.iter() {
+            producer
+                .undecided
+                .check_equals(&undecided.remove(id).unwrap_or_default());
+            let places = self
+                .batches
+                .producer_queue
+                .iter()
+                .filter(|other| *other == id);
+            assert_eq!(
+                places.count(),
+                usize::from(producer.is_queued),
+                "the places of {id:?} in the queue"
+            );
+            assert!(
+                producer.has_changed_recently || !producer.is_changing(),
+                "{id:?} is changing, but not marked"
+            );
+            let is_indexed = self.batches.recently_changed.contains(id);
+            assert!(
+                is_indexed || !producer.has_changed_recently,
+                "{id:?} is marked, but not indexed"
+            );
+        }
+        assert!(
+            undecided.is_empty(),
+            "changes without a producer: {undecided:?}"
+        );
     }
 }

@@ -167,17 +167,15 @@ impl Owner {
     }
 
     fn index_overdue(&mut self, id: &Arc<ProducerId>) {
-        let topics: Vec<Arc<str>> = self
-            .served_sessions_of(id)
-            .flat_map(|session| {
-                session
-                    .claims
-                    .topics_after(None)
-                    .chain(session.served_withheld_after(None))
-            })
-            .cloned()
-            .collect();
+        let topics: Vec<Arc<str>> = self.served_topics_of(id).cloned().collect();
         self.outage.overdue.edit().insert(id, &topics);
+    }
+
+    fn served_topics_of(&self, id: &ProducerId) -> impl Iterator<Item = &Arc<str>> {
+        self.served_sessions_of(id).flat_map(|session| {
+            let claimed = session.claims.topics_after(None);
+            claimed.chain(session.served_withheld_after(None))
+        })
     }
 
     /// Records that a command gets its response although the registry may not show its change.
@@ -335,5 +333,23 @@ impl Owner {
             is_any_left |= next_name(&self.sessions).is_some();
         }
         is_any_left
+    }
+
+    /// Checks that a lookup finds each overdue producer under each topic that it wants.
+    pub(super) fn check_outage_invariants(&self) {
+        self.outage.orphans.check_invariants();
+        let overdue = &self.outage.overdue;
+        overdue.check_invariants();
+        for id in overdue.all() {
+            for topic in self.served_topics_of(id) {
+                let is_indexed = overdue
+                    .with_topic(topic)
+                    .is_some_and(|ids| ids.contains(id));
+                assert!(
+                    is_indexed,
+                    "{id:?} is overdue, but not indexed under {topic}"
+                );
+            }
+        }
     }
 }

@@ -527,12 +527,38 @@ impl Owner {
     }
 
     /// The receipts in batches and in the queue, the oldest first.
-    fn unapplied_receipts(&self) -> impl Iterator<Item = &Receipt> {
+    pub(super) fn unapplied_receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.batches.receipts().chain(&self.receipts.queue)
     }
 
     fn unsettled_receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.unapplied_receipts()
             .skip_while(|receipt| receipt.id <= self.receipts.settled)
+    }
+
+    /// Checks the sizes of the queue, and that a request for a topic waits for each of the topic's unsettled receipts.
+    pub(super) fn check_receipt_invariants(&self) {
+        let queued = || self.receipts.queue.iter();
+        assert_eq!(
+            self.receipts.bytes,
+            queued().map(Receipt::bytes).sum::<usize>(),
+            "the size of the receipts"
+        );
+        for (id, producer) in self.producers.iter() {
+            let own = queued().filter(|receipt| receipt.producer == *id);
+            let bytes: usize = own.map(Receipt::bytes).sum();
+            assert_eq!(
+                producer.queued_receipt_bytes, bytes,
+                "the size of the receipts of {id:?}"
+            );
+        }
+        for receipt in self.unsettled_receipts() {
+            if let ProposedChange::Claimed(_, (topic, _))
+            | ProposedChange::Released(_, (topic, _)) = receipt.change()
+            {
+                let last = self.last_unsettled_receipt(ReceiptScope::Topic(&topic));
+                assert!(last >= Some(receipt.id), "no request waits for {receipt:?}");
+            }
+        }
     }
 }

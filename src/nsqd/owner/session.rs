@@ -409,6 +409,14 @@ impl Session {
         self.unconfirmed_bytes + self.queued_unregisters * NAME_OVERHEAD_BYTES
     }
 
+    pub(super) fn check_invariants(&self) {
+        let bytes: usize = self.unconfirmed.values().map(|name| name.bytes).sum();
+        assert_eq!(
+            self.unconfirmed_bytes, bytes,
+            "the size of the unconfirmed names"
+        );
+    }
+
     /// Names of the topic whose REGISTERs are not confirmed.
     pub(super) fn unconfirmed_names_of_topic(
         &self,

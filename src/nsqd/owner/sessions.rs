@@ -165,6 +165,41 @@ impl Sessions {
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
+
+    /// Checks the indexes and the total size.
+    pub(super) fn check_invariants(&self) {
+        let ids_with = |is_included: fn(&Session) -> bool| {
+            BTreeSet::from_iter(
+                self.iter()
+                    .filter(|(_, session)| is_included(session))
+                    .map(|(id, _)| *id),
+            )
+        };
+        assert_eq!(
+            self.withholding,
+            ids_with(|session| !session.withheld.is_empty()),
+            "the withholding sessions"
+        );
+        assert_eq!(
+            self.overdue,
+            ids_with(|session| !session.overdue.is_empty()),
+            "the sessions with overdue names"
+        );
+        let origins = self
+            .iter()
+            .filter_map(|(id, session)| Some((origin_of(session)?, *id)));
+        assert_eq!(
+            self.by_origin,
+            origins.collect(),
+            "the origins of the sessions"
+        );
+        let bytes: usize = self.open.values().map(Session::undecided_bytes).sum();
+        assert_eq!(
+            self.undecided_bytes, bytes,
+            "the size of all undecided changes"
+        );
+        self.open.values().for_each(Session::check_invariants);
+    }
 }
 
 fn origin_of(session: &Session) -> Option<HttpOrigin> {

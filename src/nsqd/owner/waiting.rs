@@ -375,4 +375,23 @@ impl Owner {
                 .push(Effect::NsqdHeldUp((*session.producer).clone()));
         }
     }
+
+    /// Checks that exactly the open sessions have budgets, and that each waiter is a command of its producer.
+    pub(super) fn check_waiting_invariants(&self) {
+        let open = self.sessions.iter().map(|(id, _)| id);
+        assert!(
+            self.waiting.sessions.keys().eq(open),
+            "the sessions with budgets"
+        );
+        for (id, producer) in self.producers.iter() {
+            for ticket in producer.waiters.values().flatten() {
+                let command = self.waiting.commands.get(ticket);
+                assert_eq!(
+                    command.map(|command| &command.producer),
+                    Some(id),
+                    "the command of {ticket:?}"
+                );
+            }
+        }
+    }
 }

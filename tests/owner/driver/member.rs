@@ -2,8 +2,8 @@
 //! between them.
 
 use raftlookupd::nsqd::owner::{
-    EMPTY_REGISTRY, Now, Owner, OwnerSettings, PendingRegistrations, PendingScan, PendingScope,
-    Register, SessionId,
+    EMPTY_REGISTRY, Effect, Now, Owner, OwnerSettings, PendingRegistrations, PendingScan,
+    PendingScope, Register, SessionId,
 };
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
@@ -118,6 +118,12 @@ impl Member {
         }
         self.applied += 1;
         may_expire
+    }
+
+    /// Ends a step: checks the owner's invariants, and returns its effects.
+    pub fn end_step(&mut self) -> Vec<Effect> {
+        self.owner.check_invariants();
+        self.owner.take_effects()
     }
 
     pub fn awaits_barrier(&self) -> bool {

@@ -112,6 +112,11 @@ impl Orphans {
         self.caught_up_at = None;
     }
 
+    pub(super) fn check_invariants(&self) {
+        let bytes: usize = self.queue.iter().map(|(_, name)| name_bytes(name)).sum();
+        assert_eq!(self.bytes, bytes, "the size of the orphans");
+    }
+
     fn insert(&mut self, now: MonotonicTime, name: SharedRegistrationKey) {
         if self.names.edit().insert(name.clone()) {
             self.bytes += name_bytes(&name);

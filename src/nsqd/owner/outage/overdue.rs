@@ -97,4 +97,20 @@ impl OverdueProducers {
             self.remove_topic(id, &topic);
         }
     }
+
+    /// Checks that the two indexes are inverses, and have only overdue producers.
+    pub(super) fn check_invariants(&self) {
+        let mut inverse = BTreeMap::<Arc<str>, ProducerSet>::new();
+        for (id, topics) in &self.topics {
+            assert!(self.all.contains(id), "{id:?} is indexed, but not overdue");
+            for topic in topics {
+                inverse.entry(topic.clone()).or_default().insert(id.clone());
+            }
+        }
+        assert_eq!(self.by_topic, inverse, "the overdue producers by topic");
+        assert!(
+            self.with_removals.is_subset(&self.all),
+            "a producer with removals is not overdue"
+        );
+    }
 }

@@ -223,7 +223,7 @@ impl Cluster {
             let staleness = node.has_quorum().then_some(Duration::ZERO);
             let member = &mut node.member;
             member.owner.tick(now, member.db.as_ref(), staleness);
-            member.owner.take_effects();
+            member.end_step();
             if staleness.is_some() {
                 self.monitor.record_request(member.id, millis);
                 self.monitor.record_up_to_date(member.id, millis);
