@@ -216,7 +216,7 @@ impl Owner {
     /// Queues a registered name for comparison with the registry.
     pub(super) fn enqueue_registered(&mut self, id: &Arc<ProducerId>, name: SharedRegistrationKey) {
         if let Some(producer) = self.producers.get_mut(id) {
-            producer.registered.insert(name);
+            producer.names.push_registered(name);
         }
         self.enqueue(id);
     }

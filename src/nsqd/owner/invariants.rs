@@ -28,7 +28,7 @@ impl Owner {
         for (id, producer) in self.producers.iter() {
             let open = by_producer.remove(id).unwrap_or_default();
             assert_eq!(producer.sessions, open, "the sessions of {id:?}");
-            producer.check_invariants();
+            producer.names.check_invariants();
         }
         assert!(
             by_producer.is_empty(),

@@ -149,6 +149,11 @@ impl Sessions {
         self.open.get(id)
     }
 
+    /// Those of these sessions that are open.
+    pub(super) fn among(&self, ids: &[SessionId]) -> impl DoubleEndedIterator<Item = &Session> {
+        ids.iter().filter_map(|id| self.open.get(id))
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
         self.open.iter()
     }

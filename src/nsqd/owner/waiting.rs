@@ -16,7 +16,8 @@ use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistration
 use raftlookupd_raft::storage::registry::values::ProducerId;
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
-use super::producer::{ProposedChange, WaitCondition, Withdrawal};
+use super::producer::name_queue::Withdrawal;
+use super::producer::{ProposedChange, WaitCondition};
 use super::{CommandReply, Effect, MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
 use crate::config::NsqdAck;
 use budget::{LatencyTracker, SampleStart, WaitBudget};
@@ -227,7 +228,7 @@ impl Owner {
         if let WaitCondition::Claim(name) = &waiting.condition
             && self.sessions.get(&waiting.session).is_some()
         {
-            producer.registered.insert(name.clone());
+            producer.names.push_registered(name.clone());
             self.enqueue(&waiting.producer);
         }
         waiting.condition.verdict_if_uncommitted()

@@ -10,8 +10,9 @@ use raftlookupd_raft::storage::registry::db::{
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
+use crate::nsqd::owner::producer::ProposedChange;
+use crate::nsqd::owner::producer::name_queue::Withdrawal;
 use crate::nsqd::owner::producer::session_end::SessionEnd;
-use crate::nsqd::owner::producer::{ProposedChange, Withdrawal};
 use crate::nsqd::owner::session::Channels;
 use crate::nsqd::owner::{Now, Owner};
 
@@ -155,7 +156,7 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };
-        producer.unblock();
+        producer.names.unblock();
         if producer.retry_at.is_none() {
             self.enqueue(&id);
         }
@@ -204,8 +205,8 @@ impl Owner {
             ProposedChange::Claimed(_, name) => {
                 if is_rejected {
                     // The attachment or the topic's claim may have been removed, and other names with it.
-                    producer.registered.insert(name.clone());
-                    producer.start_full_scan();
+                    producer.names.push_registered(name.clone());
+                    producer.names.start_full_scan();
                     // An obsolete claim was withdrawn, which is no reason to hold up the producer.
                     let (topic, channel) = &name;
                     disagrees = self.is_wanted(&id, topic, channel.as_deref());
@@ -250,7 +251,7 @@ impl Owner {
         };
         if leaves_topic && !producer.undecided.releases_topic(topic) {
             // The claim has recorded the topic too, perhaps after the deletion that took it from the other sessions.
-            producer.withdrawn.push_back(Withdrawal::session_ended(
+            producer.names.push_withdrawn(Withdrawal::session_ended(
                 topic.clone(),
                 Channels::default(),
             ));
@@ -261,13 +262,13 @@ impl Owner {
         }
         if !is_wanted {
             // The session that registered the name has ended.
-            producer.withdrawn.push_back(Withdrawal {
+            producer.names.push_withdrawn(Withdrawal {
                 is_explicit: false,
                 ..Withdrawal::explicit(&name)
             });
         } else if !db.is_claim_recorded(local.member, id, topic, channel.as_deref()) {
             // Deleted right after the claim.
-            producer.registered.insert(name);
+            producer.names.push_registered(name);
         }
     }
 }
@@ -316,8 +317,9 @@ impl Owner {
                         Some(channel) => session.on_channel_deleted(topic, channel),
                     }
                     // Unconfirmed REGISTERs are ordered after the delete, so they must still be recorded.
-                    let waiting = session.unconfirmed_names_of_topic(topic);
-                    producer.registered.extend(waiting);
+                    for name in session.unconfirmed_names_of_topic(topic) {
+                        producer.names.push_registered(name);
+                    }
                 });
             }
             self.enqueue(&id);

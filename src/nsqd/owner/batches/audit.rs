@@ -8,7 +8,7 @@ use std::sync::Arc;
 use raftlookupd_raft::storage::registry::values::ProducerId;
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
-use crate::nsqd::owner::producer::{FullScan, ProducerState};
+use crate::nsqd::owner::producer::ProducerState;
 
 /// Limit of names audited per tick, about half a millisecond of work. A million registrations of one nsqd
 /// take a quarter of an hour.
@@ -33,7 +33,7 @@ impl Audit {
         self.budget = MAX_AUDITS_PER_TICK;
         if let Some(id) = &self.cursor
             && let Some(producer) = producers.get(id)
-            && let Some(FullScan { is_audit: true, .. }) = producer.full_scan
+            && producer.names.full_scan().is_some_and(|scan| scan.is_audit)
         {
             return Some(id.clone());
         }
@@ -43,14 +43,7 @@ impl Audit {
             .next()?;
         let id = self.cursor.insert(next.clone()).clone();
         let producer = producers.get_mut(&id)?;
-        if producer.full_scan.is_some() || producer.sessions.is_empty() {
-            return None;
-        }
-        producer.full_scan = Some(FullScan {
-            is_audit: true,
-            ..FullScan::default()
-        });
-        Some(id)
+        (!producer.sessions.is_empty() && producer.names.start_audit()).then_some(id)
     }
 
     /// Takes one name from the budget. Returns `false` if the audit has to wait for the next tick.
