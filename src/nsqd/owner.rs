@@ -20,7 +20,7 @@
 //! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it, unless this member is stuck | stays | becomes pending |
 //! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
-//! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/kept_claims` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
+//! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
 //! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but not claimed anew, and normally not served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
@@ -248,7 +248,7 @@ impl Owner {
         let ids: Vec<Arc<ProducerId>> = self.producers.keys().cloned().collect();
         for id in ids {
             if let Some(producer) = self.producers.get_mut(&id) {
-                producer.kept_claims.postpone(until);
+                producer.lifecycle.on_loaded(until);
             }
             self.enqueue(&id);
         }
@@ -435,7 +435,7 @@ impl Owner {
         let with_sessions = self
             .producers
             .values()
-            .filter(|producer| !producer.sessions.is_empty());
+            .filter(|producer| producer.lifecycle.has_sessions());
         let inherited = self.local.zip(db);
         OwnerCounts {
             sessions: self.sessions.len(),

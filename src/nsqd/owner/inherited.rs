@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::grace_period::GracePeriod;
 use super::producer::ProducerState;
-use super::producer::kept_claims::KeptClaims;
+use super::producer::lifecycle::Lifecycle;
 use super::producer::session_end::SessionEnd;
 use super::tracked::Tracked;
 use super::{Effect, LocalMember, Now, Owner};
@@ -104,13 +104,9 @@ impl Owner {
             // As if the session had ended in this incarnation. Unlike the removal of an abandoned attachment, that is
             // recorded as a disconnect, and so also unlists the nsqd at the members that were down.
             let until = self.now.monotonic + self.settings.inactive_producer_timeout;
-            self.producers
-                .get_or_insert_with(id.clone(), || ProducerState {
-                    is_active: true,
-                    session_end: SessionEnd::ByNsqd { at: ended },
-                    kept_claims: KeptClaims::Inherited { until },
-                    ..ProducerState::default()
-                });
+            self.producers.get_or_insert_with(id.clone(), || {
+                ProducerState::new(Lifecycle::inherited(until, Some(ended)))
+            });
             self.enqueue(&id);
         }
     }
@@ -120,20 +116,14 @@ impl Owner {
     fn queue_detach(&mut self, id: &Arc<ProducerId>) -> bool {
         let producer = self
             .producers
-            .get_or_insert_with(id.clone(), || ProducerState {
-                is_active: true,
-                ..ProducerState::default()
-            });
-        if !producer.sessions.is_empty()
+            .get_or_insert_with(id.clone(), || ProducerState::new(Lifecycle::default()));
+        if producer.lifecycle.has_sessions()
             || producer.undecided.has_attachment()
             || producer.has_uncommitted_disconnect()
         {
             return false;
         }
-        producer.kept_claims = KeptClaims::None;
-        producer.session_end = SessionEnd::Abandoned {
-            at: self.now.cluster,
-        };
+        producer.lifecycle.on_abandoned(self.now.cluster);
         let is_new = !producer.is_queued;
         self.enqueue(id);
         is_new
@@ -170,7 +160,10 @@ impl Owner {
         // The nsqd may have reconnected here without that being recorded.
         found.retain(|id| {
             let known = self.producers.get(id);
-            known.is_none_or(|known| self.inherited.is_past_grace_period(known.session_end))
+            known.is_none_or(|known| {
+                self.inherited
+                    .is_past_grace_period(known.lifecycle.session_end())
+            })
         });
         found
     }
@@ -185,9 +178,9 @@ impl Owner {
                 .producers
                 .iter()
                 .filter(|(_, known)| known.has_uncommitted_disconnect());
-            disconnects.extend(
-                ended.filter_map(|(id, known)| Some((id.clone(), known.session_end.ended_at()?))),
-            );
+            disconnects.extend(ended.filter_map(|(id, known)| {
+                Some((id.clone(), known.lifecycle.session_end().ended_at()?))
+            }));
         }
         disconnects
     }

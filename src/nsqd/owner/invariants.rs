@@ -27,7 +27,11 @@ impl Owner {
         }
         for (id, producer) in self.producers.iter() {
             let open = by_producer.remove(id).unwrap_or_default();
-            assert_eq!(producer.sessions, open, "the sessions of {id:?}");
+            assert_eq!(
+                producer.lifecycle.sessions(),
+                open,
+                "the sessions of {id:?}"
+            );
             producer.names.check_invariants();
         }
         assert!(

@@ -283,9 +283,7 @@ impl Owner {
         let now = self.now.monotonic;
         if !producer.is_reconciling() {
             producer.remote_removals.on_reconciled();
-            if producer.kept_claims.is_none() {
-                producer.session_end.on_old_names_released();
-            }
+            producer.lifecycle.on_reconciled();
         }
         producer.unlisted_since = is_unlisted.then(|| producer.unlisted_since.unwrap_or(now));
         let is_late = producer
@@ -321,7 +319,7 @@ impl Owner {
                 && db.is_claim_recorded(local.member, id, topic, channel.as_deref())
         };
         let mut is_any_left = false;
-        for session in &producer.sessions {
+        for session in producer.lifecycle.sessions() {
             let next_name = |sessions: &Sessions| sessions.get(session)?.next_overdue_name();
             for _ in 0..MAX_NAMES_PER_CHECK {
                 let Some(name) = next_name(&self.sessions).filter(stays_recorded) else {

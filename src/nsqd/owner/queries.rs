@@ -46,14 +46,14 @@ impl Owner {
         self.producers
             .get(producer)
             .into_iter()
-            .flat_map(|known| &known.sessions)
+            .flat_map(|known| known.lifecycle.sessions())
             .filter_map(|session| self.sessions.get(session))
     }
 
     /// The open sessions of a producer, the oldest first.
     pub(super) fn session_ids(&self, id: &ProducerId) -> Vec<SessionId> {
         let producer = self.producers.get(id);
-        producer.map_or_else(Vec::new, |producer| producer.sessions.clone())
+        producer.map_or_else(Vec::new, |producer| producer.lifecycle.sessions().to_vec())
     }
 
     pub(super) fn is_silent(&self, session: &Session) -> bool {

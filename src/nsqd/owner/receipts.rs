@@ -356,7 +356,7 @@ impl Owner {
     ) -> bool {
         self.producers.get(id).is_some_and(|producer| {
             // An undecided `Detach` is about to remove what the registry still shows.
-            producer.kept_claims.is_some()
+            producer.lifecycle.keeps_claims()
                 && !producer.undecided.has_end()
                 && !producer.undecided.contains(name)
         }) && self.is_recorded(id, name, db)

@@ -294,7 +294,7 @@ impl Owner {
         if !producer.has_withdrawn_all() {
             return;
         }
-        if producer.sessions.is_empty() && producer.kept_claims.is_none() {
+        if producer.lifecycle.has_ended() {
             // The commit of the `Detach` completes the wait.
             return;
         }

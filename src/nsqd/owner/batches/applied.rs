@@ -187,12 +187,15 @@ impl Owner {
                 // it restores them without waiting for a PING.
                 producer.restore_attachment();
                 // Without a session, there is no `Attach` to retry.
-                disagrees = !producer.sessions.is_empty()
+                disagrees = producer.lifecycle.has_sessions()
                     && recorded().is_none_or(|known| known.incarnation != local.incarnation);
             }
             ProposedChange::Detached(_) => {
                 disagrees = recorded().is_some();
-                if matches!(producer.session_end, SessionEnd::Abandoned { .. }) {
+                if matches!(
+                    producer.lifecycle.session_end(),
+                    SessionEnd::Abandoned { .. }
+                ) {
                     self.report_if_unlisted(&id, db);
                 }
             }
@@ -310,7 +313,7 @@ impl Owner {
                 other == topic && channel.is_none_or(|channel| sub.as_ref() == Some(channel))
             };
             producer.remote_removals.take_names(is_deleted);
-            for session in producer.sessions.clone() {
+            for &session in producer.lifecycle.sessions() {
                 self.sessions.update(session, |session| {
                     match channel {
                         None => self.discarded.extend(session.on_topic_deleted(topic)),
@@ -340,9 +343,9 @@ impl Owner {
         };
         producer
             .remote_removals
-            .record(name.clone(), at, !producer.sessions.is_empty());
+            .record(name.clone(), at, producer.lifecycle.has_sessions());
         let mut has_reconnected = false;
-        for session in &producer.sessions {
+        for session in producer.lifecycle.sessions() {
             self.sessions.update(*session, |session| {
                 session.recorded_until = None;
                 has_reconnected |= session.identified_at > at;

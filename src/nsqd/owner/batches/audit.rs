@@ -43,7 +43,7 @@ impl Audit {
             .next()?;
         let id = self.cursor.insert(next.clone()).clone();
         let producer = producers.get_mut(&id)?;
-        (!producer.sessions.is_empty() && producer.names.start_audit()).then_some(id)
+        (producer.lifecycle.has_sessions() && producer.names.start_audit()).then_some(id)
     }
 
     /// Takes one name from the budget. Returns `false` if the audit has to wait for the next tick.

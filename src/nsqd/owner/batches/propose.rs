@@ -131,7 +131,7 @@ impl Owner {
                     .producers
                     .get(producer)
                     .into_iter()
-                    .flat_map(|known| &known.sessions)
+                    .flat_map(|known| known.lifecycle.sessions())
                 {
                     self.sessions.update(*session, |session| {
                         let listed_since =

@@ -230,6 +230,6 @@ impl Owner {
             && self
                 .producers
                 .get(id)
-                .is_some_and(|producer| producer.session_end == SessionEnd::Reconnected)
+                .is_some_and(|producer| producer.lifecycle.session_end() == SessionEnd::Reconnected)
     }
 }
