@@ -156,6 +156,13 @@ impl Batches {
         changes
     }
 
+    /// Must be called whenever a producer begins to [change](ProducerState::is_changing).
+    pub(super) fn mark_changed(&mut self, id: &Arc<ProducerId>, producer: &mut ProducerState) {
+        if !std::mem::replace(&mut producer.has_changed_recently, true) {
+            self.recently_changed.insert(id.clone());
+        }
+    }
+
     /// Forgets the batches of an incarnation that has ended.
     pub(super) fn abandon_in_flight(&mut self, now: MonotonicTime) {
         self.in_flight.clear();
@@ -204,10 +211,10 @@ impl Owner {
     /// Queues a producer only to continue or repeat its comparison, which changes no response.
     pub(super) fn enqueue_without_revision(&mut self, id: &Arc<ProducerId>) {
         self.begin_work();
-        self.mark_changed(id);
         let Some(producer) = self.producers.get_mut(id) else {
             return;
         };
+        self.batches.mark_changed(id, producer);
         if !std::mem::replace(&mut producer.is_queued, true) {
             self.batches.producer_queue.push_back(id.clone());
         }
@@ -239,15 +246,6 @@ impl Owner {
                 producer.has_changed_recently
             })
         });
-    }
-
-    /// Must be called whenever a producer begins to [change](ProducerState::is_changing).
-    pub(super) fn mark_changed(&mut self, id: &Arc<ProducerId>) {
-        if let Some(producer) = self.producers.get_mut(id)
-            && !std::mem::replace(&mut producer.has_changed_recently, true)
-        {
-            self.batches.recently_changed.insert(id.clone());
-        }
     }
 
     /// The producers that are [changing](ProducerState::is_changing).

@@ -172,6 +172,12 @@ impl ReceiptQueue {
         self.bytes
     }
 
+    /// Whether the producer, or all producers together, send faster than the cluster commits.
+    fn has_backlog(&self, producer: &ProducerState) -> bool {
+        producer.queued_receipt_bytes >= PRODUCER_THROTTLE_BYTES
+            || self.bytes >= TOTAL_THROTTLE_BYTES
+    }
+
     fn push(&mut self, receipt: Receipt) {
         self.last = receipt.id;
         if let ReceiptKind::Claim((topic, channel))
@@ -250,11 +256,13 @@ impl Owner {
 
     /// Whether a REGISTER or UNREGISTER can become a receipt.
     pub(super) fn can_queue_receipt(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
-        self.accepts_receipts(id) && self.will_be_attached(id, db)
+        self.producers.get(id).is_some_and(|producer| {
+            self.accepts_receipts(producer) && self.will_be_attached(id, producer, db)
+        })
     }
 
     /// Whether receipts are enabled, and the queue has room.
-    pub(super) fn accepts_receipts(&self, id: &ProducerId) -> bool {
+    pub(super) fn accepts_receipts(&self, producer: &ProducerState) -> bool {
         // Behind a backlog that expires, every command would wait for the whole timeout, and the queue would keep
         // growing. The budget of the ordinary wait prevents both.
         let has_expired = self
@@ -262,26 +270,32 @@ impl Owner {
             .queue
             .front()
             .is_some_and(|first| first.id <= self.receipts.settled);
-        let must_wait = |producer: &ProducerState| producer.undecided.has_ended_attach();
         self.settings.nsqd_ack == NsqdAck::Receipt
-            && !(has_expired && self.has_receipt_backlog(id))
-            && !self.producers.get(id).is_some_and(must_wait)
+            && !(has_expired && self.receipts.has_backlog(producer))
+            && !producer.undecided.has_ended_attach()
     }
 
     /// Whether the producer will be attached when a receipt that is queued now is applied.
-    fn will_be_attached(&self, id: &ProducerId, db: Option<&RegistrationDb>) -> bool {
-        self.producers.get(id).is_some_and(|producer| {
-            producer.undecided.is_attaching()
-                || !producer.undecided.has_end()
-                    && db.is_some_and(|db| self.is_attachment_current(id, db))
-        })
+    fn will_be_attached(
+        &self,
+        id: &ProducerId,
+        producer: &ProducerState,
+        db: Option<&RegistrationDb>,
+    ) -> bool {
+        producer.undecided.is_attaching()
+            || !producer.undecided.has_end()
+                && db.is_some_and(|db| self.is_attachment_current(id, db))
     }
 
-    /// Whether the producer, or all producers together, send faster than the cluster commits.
+    /// Whether a command of the producer has to wait until the queue is shorter.
     pub(super) fn has_receipt_backlog(&self, id: &ProducerId) -> bool {
-        let producer = self.producers.get(id);
-        producer.is_some_and(|producer| producer.queued_receipt_bytes >= PRODUCER_THROTTLE_BYTES)
-            || self.receipts.bytes >= TOTAL_THROTTLE_BYTES
+        // No producer has more than the whole queue, so a short queue saves the search.
+        const { assert!(PRODUCER_THROTTLE_BYTES <= TOTAL_THROTTLE_BYTES) };
+        self.receipts.bytes >= PRODUCER_THROTTLE_BYTES
+            && self
+                .producers
+                .get(id)
+                .is_some_and(|producer| self.receipts.has_backlog(producer))
     }
 
     /// Queues the change of a command, if it has one.
@@ -302,8 +316,8 @@ impl Owner {
         };
         // Before the receipt is queued, or it would count as earlier work.
         self.begin_work();
-        self.mark_changed(id);
         let producer = self.producers.get_mut(id)?;
+        self.batches.mark_changed(id, producer);
         if let (ReceiptKind::Attach(_), Some((local, db))) = (&receipt.kind, self.local.zip(db)) {
             // Before the first batch, the registry may not show all that earlier incarnations have recorded.
             let is_new = local.is_first_batch_applied(db)
@@ -324,14 +338,15 @@ impl Owner {
         condition: WaitCondition,
         db: Option<&RegistrationDb>,
     ) -> Option<ReceiptKind> {
+        let producer = self.producers.get(id)?;
         match condition {
-            WaitCondition::Attached if self.will_be_attached(id, db) => None,
+            WaitCondition::Attached if self.will_be_attached(id, producer, db) => None,
             WaitCondition::Attached => {
                 let event = attach_event(self.sessions.get(&session)?);
                 Some(ReceiptKind::Attach(Box::new(event)))
             }
             WaitCondition::Claim(name)
-                if db.is_some_and(|db| self.is_repetition(id, &name, db)) =>
+                if db.is_some_and(|db| self.is_repetition(id, producer, &name, db)) =>
             {
                 Some(ReceiptKind::Repetition(name))
             }
@@ -351,15 +366,15 @@ impl Owner {
     fn is_repetition(
         &self,
         id: &ProducerId,
+        producer: &ProducerState,
         name: &SharedRegistrationKey,
         db: &RegistrationDb,
     ) -> bool {
-        self.producers.get(id).is_some_and(|producer| {
+        producer.lifecycle.keeps_claims()
             // An undecided `Detach` is about to remove what the registry still shows.
-            producer.lifecycle.keeps_claims()
-                && !producer.undecided.has_end()
-                && !producer.undecided.contains(name)
-        }) && self.is_recorded(id, name, db)
+            && !producer.undecided.has_end()
+            && !producer.undecided.contains(name)
+            && self.is_recorded(id, name, db)
     }
 
     /// Takes the receipts for the next batch off the queue.

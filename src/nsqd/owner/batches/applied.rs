@@ -10,10 +10,11 @@ use raftlookupd_raft::storage::registry::db::{
 };
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use crate::nsqd::owner::producer::ProposedChange;
 use crate::nsqd::owner::producer::name_queue::Withdrawal;
 use crate::nsqd::owner::producer::session_end::SessionEnd;
+use crate::nsqd::owner::producer::{ProducerState, ProposedChange};
 use crate::nsqd::owner::session::Channels;
+use crate::nsqd::owner::sessions::Sessions;
 use crate::nsqd::owner::{Now, Owner};
 
 /// Delay before a rejected change is retried.
@@ -214,7 +215,19 @@ impl Owner {
                     let (topic, channel) = &name;
                     disagrees = self.is_wanted(&id, topic, channel.as_deref());
                 } else {
-                    self.on_claim_applied(&id, name, last_register, db);
+                    let (topic, channel) = &name;
+                    let is_recorded =
+                        db.is_claim_recorded(local.member, &id, topic, channel.as_deref());
+                    let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
+                    if on_claim_applied(
+                        producer,
+                        &mut self.sessions,
+                        name,
+                        last_register,
+                        is_recorded,
+                    ) {
+                        self.enqueue(&id);
+                    }
                 }
             }
             ProposedChange::Released(..) => {}
@@ -224,56 +237,59 @@ impl Owner {
             producer.retry_at = Some(self.now.monotonic + RETRY_DELAY);
         }
     }
+}
 
-    fn on_claim_applied(
-        &mut self,
-        id: &Arc<ProducerId>,
-        name: SharedRegistrationKey,
-        last_register: u64,
-        db: &RegistrationDb,
-    ) {
-        let (topic, channel) = &name;
-        let name = db.shared_key(topic, channel.as_deref()).unwrap_or(name);
-        let (topic, channel) = &name;
-        let is_wanted = self.is_wanted(id, topic, channel.as_deref());
-        let leaves_topic = !is_wanted && channel.is_some() && !self.is_wanted(id, topic, None);
-        for session in self.session_ids(id) {
-            let wants = self
-                .sessions
-                .get(&session)
-                .is_some_and(|session| session.claims.contains(topic, channel.as_deref()));
+/// Confirms the REGISTERs of an applied claim, and queues whatever has happened to the name meanwhile. Returns whether a later
+/// REGISTER of it is still unconfirmed.
+#[must_use = "the producer may have to be queued"]
+fn on_claim_applied(
+    producer: &mut ProducerState,
+    sessions: &mut Sessions,
+    name: SharedRegistrationKey,
+    last_register: u64,
+    is_recorded: bool,
+) -> bool {
+    let (topic, channel) = &name;
+    let (mut is_wanted, mut is_topic_wanted, mut is_unconfirmed) = (false, false, false);
+    for session in producer.lifecycle.sessions() {
+        sessions.update(*session, |session| {
+            let has_name = session.claims.contains(topic, channel.as_deref());
+            // `has_name` implies both, and saves their searches.
+            is_wanted |= has_name || session.wants(topic, channel.as_deref());
+            is_topic_wanted |= has_name || session.wants(topic, None);
             // If the channel was unregistered since, its topic is what is left of the REGISTER.
-            let confirmed = (topic.clone(), channel.clone().filter(|_| wants));
-            self.sessions.update(session, |session| {
-                session.confirm(&confirmed, last_register);
-            });
-        }
-        self.requeue_if_unconfirmed(id, name.clone());
-        let (Some(producer), Some(local)) = (self.producers.get_mut(id), self.local) else {
-            return;
-        };
-        if leaves_topic && !producer.undecided.releases_topic(topic) {
-            // The claim has recorded the topic too, perhaps after the deletion that took it from the other sessions.
-            producer.names.push_withdrawn(Withdrawal::session_ended(
-                topic.clone(),
-                Channels::default(),
-            ));
-        }
-        if producer.undecided.contains(&name) {
-            // A later receipt decides about the name.
-            return;
-        }
-        if !is_wanted {
-            // The session that registered the name has ended.
-            producer.names.push_withdrawn(Withdrawal {
-                is_explicit: false,
-                ..Withdrawal::explicit(&name)
-            });
-        } else if !db.is_claim_recorded(local.member, id, topic, channel.as_deref()) {
-            // Deleted right after the claim.
-            producer.names.push_registered(name);
-        }
+            session.confirm(
+                &(topic.clone(), channel.clone().filter(|_| has_name)),
+                last_register,
+            );
+            is_unconfirmed |= session.is_unconfirmed(&name);
+        });
     }
+    if is_unconfirmed {
+        producer.names.push_registered(name.clone());
+    }
+    if channel.is_some() && !is_topic_wanted && !producer.undecided.releases_topic(topic) {
+        // The claim has recorded the topic too, perhaps after the deletion that took it from the other sessions.
+        producer.names.push_withdrawn(Withdrawal::session_ended(
+            topic.clone(),
+            Channels::default(),
+        ));
+    }
+    if producer.undecided.contains(&name) {
+        // A later receipt decides about the name.
+        return is_unconfirmed;
+    }
+    if !is_wanted {
+        // The session that registered the name has ended.
+        producer.names.push_withdrawn(Withdrawal {
+            is_explicit: false,
+            ..Withdrawal::explicit(&name)
+        });
+    } else if !is_recorded {
+        // Deleted right after the claim.
+        producer.names.push_registered(name);
+    }
+    is_unconfirmed
 }
 
 /// The positions of the rejected events from `first` on, in ascending order.
@@ -337,10 +353,10 @@ impl Owner {
         db: &RegistrationDb,
     ) {
         let id = self.intern_id(producer);
-        self.mark_changed(&id);
         let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };
+        self.batches.mark_changed(&id, producer);
         producer
             .remote_removals
             .record(name.clone(), at, producer.lifecycle.has_sessions());
