@@ -131,6 +131,19 @@ fn nothing_is_claimed_without_an_attachment() {
     assert!(fixture.topics().is_empty());
 }
 
+#[test]
+fn claims_in_one_proposal_count_for_their_own_members() {
+    let mut fixture = Fixture::new();
+    fixture.attach(1, "h1");
+    fixture.attach(2, "h1");
+    let mut proposal = fixture.next_batch(1, vec![claim("h1", ORDERS)]);
+    let second = fixture.next_batch(2, vec![claim("h1", BILLING)]);
+    proposal.batches.extend(second.batches);
+    fixture.propose(proposal);
+    assert!(fixture.is_recorded(2, BILLING));
+    assert!(!fixture.is_recorded(1, BILLING));
+}
+
 /// The end of a large session takes several steps. A member that restarted in the meantime must stop
 /// after the same ones.
 #[test]

@@ -239,6 +239,8 @@ struct EventContext<'a> {
     origin: Option<BatchOrigin>,
     /// The HTTP client that requested the event, if the batch says so.
     client: Option<&'a Requester>,
+    /// The attachment that a `Claim` is for, if there is one.
+    claimant: Option<AttachmentNumber>,
     /// The member for which notifications are collected.
     observer: Option<MemberId>,
 }

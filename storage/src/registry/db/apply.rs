@@ -9,7 +9,7 @@ use crate::registry::db::{
     RegistrationDb,
 };
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use crate::registry::rows::{AttachmentRow, Pin};
+use crate::registry::rows::{AttachmentNumber, AttachmentRow, Pin};
 use crate::registry::values::{MemberId, ProducerId, Requester};
 
 /// A step ends after this many rows or events: a few hundred microseconds.
@@ -52,6 +52,8 @@ pub struct ProposalApplier<'a> {
     refused: Vec<(u32, Refusal)>,
     /// The HTTP client that requested the next event.
     client: Option<&'a Requester>,
+    /// The producer and the attachment of the previous event, if that was a `Claim`.
+    claimant: Option<(&'a ProducerId, AttachmentNumber)>,
 }
 
 impl RegistrationDb {
@@ -86,6 +88,7 @@ impl<'a> ProposalApplier<'a> {
             position: 0,
             refused: Vec::new(),
             client: None,
+            claimant: None,
         }
     }
 
@@ -165,6 +168,7 @@ impl<'a> ProposalApplier<'a> {
         let source = EventContext {
             origin: None,
             client: None,
+            claimant: None,
             observer: self.observer,
         };
         self.change_set.begin_event();
@@ -189,6 +193,7 @@ impl<'a> ProposalApplier<'a> {
                 at: batch.at,
             }),
             client: self.client.take(),
+            claimant: self.find_claimant(batch.member, event, db),
             observer: self.observer,
         };
         self.change_set.begin_event();
@@ -206,6 +211,27 @@ impl<'a> ProposalApplier<'a> {
         }
         self.position += 1;
         Ok(())
+    }
+
+    /// Finds the attachment of a `Claim`. An nsqd's claims come in runs, and no claim changes an attachment, so only the first of
+    /// a run has to search.
+    fn find_claimant(
+        &mut self,
+        member: MemberId,
+        event: &'a Event,
+        db: &RegistrationDb,
+    ) -> Option<AttachmentNumber> {
+        // A run ends with its batch, because the next batch may be another member's.
+        let previous = self.claimant.take().filter(|_| self.position > 0);
+        let Event::Claim { producer, .. } = event else {
+            return None;
+        };
+        let number = match previous {
+            Some((other, number)) if other == producer => number,
+            _ => db.attachment_of(member, producer)?,
+        };
+        self.claimant = Some((producer, number));
+        Some(number)
     }
 
     fn finish_batch(&mut self, batch: &MemberBatch, db: &mut RegistrationDb) -> Result<()> {
@@ -414,12 +440,8 @@ impl RegistrationDb {
                 };
                 self.attach(producer, origin.member, row, change_set)?;
             }
-            Event::Claim {
-                producer,
-                topic,
-                channel,
-            } => {
-                let Some(number) = self.attachment_of(origin.member, producer) else {
+            Event::Claim { topic, channel, .. } => {
+                let Some(number) = source.claimant else {
                     // The attachment may have expired while the batch was in flight. The owner has to attach again.
                     return Ok(Err(Refusal::NotAttached));
                 };
