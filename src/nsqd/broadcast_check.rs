@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raftlookupd_raft::health::CommonSetting;
 
+use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::owner::{ListingState, SessionId};
+use crate::nsqd::protocol::Action;
+
 /// An nsqd that sends nothing for this long after a response has reported the topics of its start.
 const GREETING_PAUSE: Duration = Duration::from_millis(500);
 
@@ -39,7 +43,33 @@ impl BroadcastCheck {
         }
     }
 
-    pub(super) fn may_warn(&self) -> bool {
+    /// Must precede the command, after which its topic is no longer new. `creations` belongs to the command's session.
+    pub(super) fn before_command(
+        &self,
+        action: &Action,
+        session: SessionId,
+        owner: &OwnerHandle,
+        creations: &mut CreationDetector,
+    ) {
+        if !self.may_warn() {
+            return;
+        }
+        match action {
+            Action::Claim(topic, None) => {
+                let is_new = owner.read(|owner, db| {
+                    !owner.is_withheld(session, topic)
+                        && owner.listing_state(session, topic, db) != ListingState::Registered
+                });
+                creations.on_topic(Instant::now(), is_new);
+            }
+            Action::Ping if creations.on_ping(Instant::now(), *self.peer_silent_at.lock()) => {
+                self.warn_once();
+            }
+            _ => {}
+        }
+    }
+
+    fn may_warn(&self) -> bool {
         !self.was_asked.load(Ordering::Relaxed) && !self.has_warned.load(Ordering::Relaxed)
     }
 
@@ -75,11 +105,7 @@ impl BroadcastCheck {
         *self.peer_silent_at.lock() = Some(now);
     }
 
-    pub(super) fn peer_silent_at(&self) -> Option<Instant> {
-        *self.peer_silent_at.lock()
-    }
-
-    pub(super) fn warn_once(&self) {
+    fn warn_once(&self) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 address = self.address,
@@ -105,7 +131,7 @@ impl CreationDetector {
     }
 
     /// Handles the REGISTER of a topic without a channel.
-    pub(super) fn on_topic(&mut self, now: Instant, is_new: bool) {
+    fn on_topic(&mut self, now: Instant, is_new: bool) {
         if !is_new {
             // An nsqd that starts with topics registers them twice, and can be too busy to greet without a pause.
             self.created_at = None;
@@ -115,7 +141,7 @@ impl CreationDetector {
     }
 
     /// Returns whether a request for channels should have arrived by now.
-    pub(super) fn on_ping(&mut self, now: Instant, peer_silent_at: Option<Instant>) -> bool {
+    fn on_ping(&mut self, now: Instant, peer_silent_at: Option<Instant>) -> bool {
         // nsqd asks nobody until it has greeted all its lookupds, and one that hangs makes that look like a pause.
         let may_have_been_held_up = peer_silent_at >= self.created_at;
         // nsqd reconnects when it has a PING to send, so a PING without a pause ends a greeting too.

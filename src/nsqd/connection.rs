@@ -21,7 +21,7 @@ use crate::net::accept::{ConnectionPermit, accept_loop};
 use crate::nsqd::TcpState;
 use crate::nsqd::broadcast_check::CreationDetector;
 use crate::nsqd::handle::{CommandOutcome, OpenSession};
-use crate::nsqd::owner::{CloseReason, ClosedBy, ListingState, Register, SessionId, Verdict};
+use crate::nsqd::owner::{CloseReason, ClosedBy, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{
     Action, Decoder, MAGIC, OK, ProtocolError, RegistrationVerb, write_frame,
 };
@@ -275,7 +275,14 @@ impl Connection {
                 return false;
             }
             let action = self.check_announce_allow(action);
-            self.check_broadcast_address(&action);
+            if let Some(open) = &self.open_session {
+                let TcpState {
+                    broadcast_check,
+                    owner,
+                    ..
+                } = &*self.state;
+                broadcast_check.before_command(&action, open.session, owner, &mut self.creations);
+            }
             if let Some(response) = self.execute(action, is_open).await {
                 if let QueuedResponse::Verdict(_, CommandOutcome::Waiting { is_throttled, .. }) =
                     response
@@ -307,35 +314,6 @@ impl Connection {
             "refused an nsqd: --announce-allow does not permit its broadcast address from this client"
         );
         Action::Fail(ProtocolError::AddressNotAllowed)
-    }
-
-    /// Must precede the command, after which its topic is no longer new.
-    fn check_broadcast_address(&mut self, action: &Action) {
-        let state = &self.state;
-        let Some(open) = self
-            .open_session
-            .as_ref()
-            .filter(|_| state.broadcast_check.may_warn())
-        else {
-            return;
-        };
-        match action {
-            Action::Claim(topic, None) => {
-                let is_new = state.owner.read(|owner, db| {
-                    !owner.is_withheld(open.session, topic)
-                        && owner.listing_state(open.session, topic, db) != ListingState::Registered
-                });
-                self.creations.on_topic(Instant::now(), is_new);
-            }
-            Action::Ping
-                if self
-                    .creations
-                    .on_ping(Instant::now(), state.broadcast_check.peer_silent_at()) =>
-            {
-                state.broadcast_check.warn_once();
-            }
-            _ => {}
-        }
     }
 
     /// Executes one command, and returns its response, if any.
