@@ -1,5 +1,7 @@
 //! Runs the program: parses the command line, runs the command, and reports errors.
 
+mod runtime;
+
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
@@ -11,36 +13,7 @@ use raftlookupd::logging::{Log, LogSettings};
 use raftlookupd::server::restart::restart;
 use raftlookupd::server::{signals, system_limits};
 use raftlookupd::version;
-
-/// Returns more memory to the system after many small allocations, and supports heap profiles.
-#[cfg(feature = "profiles")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
-/// jemalloc's options, which it reads before `main`. A variable in `.cargo/config.toml` could set them without unsafe
-/// code, but `cargo install` ignores that file unless it is given a path.
-///
-/// One allocation per 512 KiB is sampled with its stack, as in Go's runtime; this cannot be enabled later. Unused memory
-/// returns to the system after one second instead of ten. With the default of four arenas per core, a member is a third
-/// larger and keeps growing slowly, because each arena keeps its own free space.
-#[cfg(feature = "profiles")]
-#[expect(
-    unsafe_code,
-    reason = "jemalloc finds its options by the name of a symbol"
-)]
-// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to define. A reference to a byte array
-// has the same layout, and this array ends with a zero.
-#[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 75] =
-    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
-
-/// A busy worker asks the kernel for ready sockets after this many tasks. It is tokio's default.
-const EVENT_INTERVAL: u32 = 61;
-
-/// How many ready sockets a worker takes at once. With tokio's default of 1,024, a fleet that connects overflows the workers'
-/// queues. The overflow is served only rarely, so that some nsqds wait many times as long as others. With a number below
-/// [`EVENT_INTERVAL`], the backlog stays in the kernel, which keeps it in order.
-const MAX_IO_EVENTS_PER_TICK: usize = 32;
+use runtime::block_on;
 
 fn main() -> ExitCode {
     system_limits::disable_huge_pages();
@@ -135,26 +108,6 @@ async fn run_member(config: Config, log: Log) -> Result<()> {
     let stop = signals::shutdown_signal(config.stop_on_stdin_eof)?;
     signals::handle_hangup(&config)?;
     raftlookupd::server::run(config, log, stop).await
-}
-
-fn block_on<T, E: From<Error>>(
-    workers: usize,
-    future: impl Future<Output = std::result::Result<T, E>>,
-) -> std::result::Result<T, E> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
-        .event_interval(EVENT_INTERVAL)
-        .max_io_events_per_tick(MAX_IO_EVENTS_PER_TICK)
-        .enable_all()
-        .build()
-        .map_err(|source| Error::System {
-            action: "start the runtime",
-            source,
-        })?;
-    let result = runtime.block_on(future);
-    // Blocking tasks must not delay the exit.
-    runtime.shutdown_background();
-    result
 }
 
 /// Logs an error that occurs before the configuration is known.

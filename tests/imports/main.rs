@@ -105,12 +105,12 @@ fn collect_files(dir: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// Returns the module path of a file: `a::b` for `a/b.rs` and `a/b/mod.rs`, and the empty path for
-/// `lib.rs`. Excludes `main.rs`, which is a separate crate, and test files.
+/// `lib.rs`. Excludes `main.rs` and its `runtime.rs`, which are a separate crate, and test files.
 fn module_of(file: &Path) -> Option<String> {
     let parts = file.with_extension("");
     let mut parts: Vec<&str> = parts.iter().filter_map(|part| part.to_str()).collect();
     let is_code = file.extension().is_some_and(|extension| extension == "rs");
-    if !is_code || parts.contains(&"tests") || parts == ["main"] {
+    if !is_code || parts.contains(&"tests") || parts == ["main"] || parts == ["runtime"] {
         return None;
     }
     if parts == ["lib"] || parts.last() == Some(&"mod") {
