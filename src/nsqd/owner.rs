@@ -1,22 +1,43 @@
 //! Owns this member's sessions: tracks what they have registered, and gets it recorded in the registry. PURE.
 //!
+//! # A healthy REGISTER
+//!
 //! For each producer, the names that its open sessions have registered are *wanted*, and the names that the registry
-//! holds for (producer, this member) are *recorded*. The reconciler compares the two and proposes the difference
-//! whenever a batch has room. A name that is no longer wanted when the batch is built is not proposed, and its claim is
-//! withdrawn from a batch that has to be sent again. Only commands that were answered on receipt have a queue of
-//! events.
+//! holds for (producer, this member) are *recorded*. The owner's work is to make the two equal:
+//!
+//! 1. `register` in `commands` makes the name wanted, and queues it. `decide_wait` in `waiting/policy` lets the command wait.
+//! 2. When a batch has room, `propose` in `batches/propose` fills it. For each queued name, `find_change` in
+//!    `batches/reconcile` compares what is wanted with what is recorded. The difference is a claim, which is now *undecided*.
+//! 3. The caller commits the batch, and calls `committed` in `batches/applied`. The command gets `OK`.
+//! 4. This member applies the batch to its registry, and calls `applied`. The name is recorded, and nothing is left to do.
+//!
+//! UNREGISTER and a disconnect take the same path, and their difference is a release. A name that is no longer wanted when
+//! the batch is built is not proposed, and its claim is withdrawn from a batch that has to be sent again.
+//!
+//! # If the commit is late
+//!
+//! The command gets a response anyway, and the name becomes *pending*: this member adds it to its own HTTP responses until the
+//! commit. If the session ends meanwhile, the name is *orphaned*, and is created later without an nsqd.
+//!
+//! `--nsqd-ack` chooses who waits until a name is recorded or pending: the nsqd with `commit`, and HTTP requests with
+//! `receipt`. Only commands that were answered on receipt have a queue of events.
 //!
 //! # The states of a name
 //!
 //! A name is usually in several states at once. *Deletion* means one over HTTP that this member applies, *disconnect* the
-//! end of the name's session, and *snapshot* one that replaces the registry.
+//! end of the name's session, and *snapshot* one that replaces the registry. A healthy REGISTER passes through these states:
 //!
 //! | state | meaning | held in | PING | deletion | disconnect | snapshot |
 //! |---|---|---|---|---|---|---|
 //! | wanted | an open session has registered it | `session` | stays | ends, unless it is unconfirmed | ends; its claim is released or kept | ends, but it is served until the nsqd is back |
 //! | unconfirmed | no batch or barrier since its REGISTER has shown it recorded | `session` | stays | stays, and is claimed again | ends | ends |
-//! | queued, blocked | it waits to be compared with the registry; if blocked, for an undecided change | `producer` | stays | stays | is compared as unwanted | ends |
+//! | queued, blocked | it waits to be compared with the registry; if blocked, for an undecided change | `producer/name_queue` | stays | stays | is compared as unwanted | ends |
 //! | undecided | its change is proposed or is a receipt, but is not applied here | `producer` | stays | stays | stays; a claim is left out of a retry | ends |
+//!
+//! The other states need an option, a restart or a fault:
+//!
+//! | state | meaning | held in | PING | deletion | disconnect | snapshot |
+//! |---|---|---|---|---|---|---|
 //! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it, unless this member is stuck | stays | becomes pending |
 //! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
@@ -33,20 +54,12 @@
 //! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
 //! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
 //! | Is an nsqd hidden although the registry lists it? | `is_disconnected` and `is_hidden` in `outage/wanted` |
+//! | When does a kept claim go? | the table in `producer/lifecycle` |
 //! | What does a session's first PING remove? | `ping` in `commands`, and `withdraw_absent_topics` in `tick` |
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
 //! | What does an applied deletion do? | `on_deleted` in `batches/applied` |
 //! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
-//!
-//! # The life of a REGISTER
-//!
-//! 1. Its name becomes wanted, and the change is *undecided* until this member has applied it.
-//! 2. Usually, a batch is committed in time, and the change is *applied*.
-//! 3. Otherwise, the name becomes *pending*: this member adds it to its own responses until the commit.
-//! 4. If the session ends while the name is pending, the name is *orphaned*, and is created later without an nsqd.
-//!
-//! `--nsqd-ack` chooses who waits for step 2 or 3: the nsqd with `commit`, and HTTP requests with `receipt`.
 //!
 //! # Rules
 //! - A read-only member proposes only changes that unlist something. `Attach`, `Claim` and a reactivation wait until it
