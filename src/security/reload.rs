@@ -398,4 +398,59 @@ mod tests {
             .await
             .unwrap();
     }
+
+    /// Kubernetes mounts each file as a link into `..data`, and replaces that link to change all files at once.
+    #[test]
+    fn a_file_behind_symbolic_links_is_reloaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let mount = |version: &str| {
+            std::fs::create_dir(path(version)).unwrap();
+            std::fs::write(path(version).join("number"), version).unwrap();
+            std::os::unix::fs::symlink(version, path("..data_tmp")).unwrap();
+            std::fs::rename(path("..data_tmp"), path("..data")).unwrap();
+        };
+        mount("1");
+        std::os::unix::fs::symlink("..data/number", path("number")).unwrap();
+        let mut reloadable = load_number(&path("number")).unwrap();
+
+        mount("2");
+        reloadable.reload_if_changed(false);
+        reloadable.reload_if_changed(false);
+        assert_eq!(*reloadable.subscribe().borrow(), 2);
+    }
+
+    #[test]
+    fn only_the_content_decides_whether_a_file_has_changed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // The size, the time and the beginning of the file stay the same.
+        let write = |number: i32| {
+            std::fs::write(&file, format!("{number:>10000}")).unwrap();
+            file.as_file().set_modified(std::time::UNIX_EPOCH).unwrap();
+        };
+        write(1);
+        let mut reloadable = load_number(file.path()).unwrap();
+        for number in [2, 1] {
+            write(number);
+            reloadable.reload_if_changed(false);
+            reloadable.reload_if_changed(false);
+            assert_eq!(*reloadable.subscribe().borrow(), number);
+        }
+    }
+
+    #[test]
+    fn a_file_is_reported_as_unusable_until_it_is_put_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
+        std::fs::write(&file, "1").unwrap();
+        let mut reloadable = load_number(&file).unwrap();
+        let mut is_reported = || {
+            reloadable.reload_if_changed(true);
+            format!("{:?}", reloadable.unusable_files).contains("tls-cert")
+        };
+        std::fs::remove_file(&file).unwrap();
+        assert!(is_reported());
+        std::fs::write(&file, "1").unwrap();
+        assert!(!is_reported());
+    }
 }
