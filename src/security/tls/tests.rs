@@ -1,5 +1,7 @@
 //! Tests which certificates are loaded and accepted, and what is said about the others.
 
+mod interfaces;
+
 use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -390,4 +392,103 @@ async fn a_certificate_is_useless_without_its_key_in_every_tls_version() {
         assert!(connect(&copied, &genuine).await.is_some(), "{version:?}");
         assert!(connect(&genuine, &copied).await.is_some(), "{version:?}");
     }
+}
+
+/// A server that requires no client certificate.
+fn open_server(identity: IdentityFiles) -> Arc<ServerConfig> {
+    let loaded = server_config(&files(identity, &[]), None, time(NOW));
+    loaded.unwrap().value.remote
+}
+
+#[tokio::test]
+async fn without_usable_cas_no_server_is_accepted() {
+    let ca = ca(2200);
+    let server = open_server(issue(Some(&ca), GOOD));
+    let with_system_cas = |bundle: &str| {
+        let trusted = TrustedServers::IssuedBySystem {
+            bundle: bundle.into(),
+            parsed: OnceLock::new(),
+        };
+        build_cli_client(trusted, None)
+    };
+    assert_eq!(refusal(with_system_cas(&ca.pem()), &server).await, None);
+
+    let damaged = ca.pem().replacen("MII", "AAA", 1);
+    for client in [
+        with_system_cas(""),
+        with_system_cas(&damaged),
+        cli_client_config(None, None),
+        repair_client_config(None, None, time(NOW)).map(|loaded| loaded.value),
+    ] {
+        assert_says(refusal(client, &server).await, "not trusted here");
+    }
+}
+
+#[test]
+fn an_unusable_ca_file_is_an_error_and_does_not_count_as_none() {
+    let (certificate, key) = issue(None, GOOD);
+    for ca_file in [String::new(), ca(2200).pem().replacen("MII", "AAA", 1)] {
+        let files = [certificate.clone(), key.clone(), ca_file.into()];
+        for error in [
+            server_config(&files, None, time(NOW)).err(),
+            load_peer(&files, None).err(),
+            cli_client_config(Some(&files[2]), None).err(),
+            nsqd_client_config(Some(&files[2]), None).err(),
+        ] {
+            assert_says(error, "the CA file: ");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_server_needs_a_valid_certificate_for_its_name_from_a_trusted_ca() {
+    let (trusted, other) = (ca(2200), ca(2200));
+    let server_only: Edit = |params| params.extended_key_usages = vec![ServerAuth];
+    let client_only: Edit = |params| params.extended_key_usages = vec![ClientAuth];
+    for config in [cli_client_config, nsqd_client_config] {
+        let connect = async |issuer, edit| {
+            let client = config(Some(trusted.pem().as_bytes()), None);
+            refusal(client, &open_server(issue(Some(issuer), edit))).await
+        };
+        assert_eq!(connect(&trusted, server_only).await, None);
+        assert_says(connect(&trusted, client_only).await, "server auth");
+        assert_says(connect(&trusted, OTHER_HOST).await, "is not valid for a");
+        assert_says(connect(&trusted, EXPIRED).await, "has expired");
+        assert_says(connect(&other, GOOD).await, "not trusted here");
+    }
+}
+
+/// A resumed session would outlast the expiry of the client's certificate.
+#[test]
+fn a_server_that_verifies_clients_resumes_no_session() {
+    let ca = ca(2200);
+    let files = files(issue(Some(&ca), GOOD), &[&ca]);
+    let ServerTlsConfig { local, remote, .. } =
+        server_config(&files, None, time(NOW)).unwrap().value;
+    for server in [local, remote, load_peer(&files, None).unwrap().value.server] {
+        assert!(!server.session_storage.can_cache() && !server.ticketer.enabled());
+    }
+}
+
+#[tokio::test]
+async fn clients_may_use_tls_1_2_but_members_may_not() {
+    let ca = ca(2200);
+    let files = files(issue(Some(&ca), GOOD), &[&ca]);
+    let identity = Identity::parse(&files[0], &files[1], &crypto_provider()).unwrap();
+    let versions = [&rustls::version::TLS12];
+    let old_server = build_server(&identity, None, &versions).unwrap();
+    let old_client = ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(&versions)
+        .unwrap()
+        .with_root_certificates(Authorities::parse(&files[2]).unwrap().roots)
+        .with_client_cert_resolver(identity.resolver);
+
+    let for_clients = server_config(&files, None, time(NOW)).unwrap().value;
+    assert_eq!(
+        refusal(Ok(old_client.clone()), &for_clients.remote).await,
+        None
+    );
+    let PeerTlsConfig { client, server, .. } = load_peer(&files, None).unwrap().value;
+    assert!(refusal(Ok(old_client), &server).await.is_some());
+    assert!(refusal(Ok((*client).clone()), &old_server).await.is_some());
 }
