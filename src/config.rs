@@ -432,4 +432,70 @@ mod tests {
             assert_eq!(config(args).peer_broadcast_address(9), address, "{args:?}");
         }
     }
+
+    #[test]
+    fn only_the_file_of_the_flag_is_read_if_the_environment_names_another() {
+        let files = ["name = 'flag'", "name = 'env'\nlog_prefix = 'env'"].map(|text| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, text).unwrap();
+            file
+        });
+        let [of_flag, of_variable] = files.each_ref().map(|file| file.path().to_str().unwrap());
+        let variables = [("RAFTLOOKUPD_CONFIG", of_variable)];
+        let config = try_config(&["--config", of_flag], &variables).unwrap();
+        assert_eq!((config.name(), config.file()), ("flag", Some(of_flag)));
+        assert_eq!(config.log_prefix, "[nsqlookupd] ");
+
+        let without_file = try_config(&["--config="], &variables).unwrap();
+        assert_eq!((without_file.name(), without_file.file()), ("here", None));
+    }
+
+    /// Otherwise the member would start without the protections in that file.
+    #[test]
+    fn a_missing_file_is_an_error_whichever_source_names_it() {
+        for message in [
+            error_message(&["--config=/nonexistent"], &[]),
+            error_message(&[], &[("RAFTLOOKUPD_CONFIG", "/nonexistent")]),
+        ] {
+            assert!(message.starts_with("failed to load config"), "{message}");
+        }
+    }
+
+    /// A template leaves an empty value if its variable is not set.
+    #[test]
+    fn an_empty_value_does_not_turn_a_protection_off() {
+        for flag in [
+            "auth-file",
+            "cluster-secret-file",
+            "tcp-allow",
+            "http-allow",
+            "peer-allow",
+            "announce-allow",
+        ] {
+            let message = error_message(&[&format!("--{flag}=")], &[]);
+            assert!(message.contains(flag), "{message}");
+        }
+    }
+
+    #[test]
+    fn members_report_each_protection_by_its_own_flag() {
+        for flags in [
+            "--auth-file=FILE",
+            "--tcp-allow=NETWORKS",
+            "--http-allow=NETWORKS",
+            "--peer-allow=NETWORKS",
+            "--announce-allow=PAIRS",
+            "--cluster-secret-file=FILE",
+            "--peer-tls-cert=FILE --peer-tls-key=FILE --peer-tls-root-ca-file=FILE",
+            "--tls-cert=FILE --tls-key=FILE",
+            "--tls-cert=FILE --tls-key=FILE --tls-client-auth-policy=require-verify --tls-root-ca-file=FILE",
+        ] {
+            let line = flags.replace("NETWORKS", "::1").replace("PAIRS", "::1=a");
+            let settings = security::from_config(&config(&Vec::from_iter(line.split(' '))));
+            assert_eq!(
+                security::flags_in_use(&[("a".into(), settings)]).join(" "),
+                flags
+            );
+        }
+    }
 }
