@@ -257,6 +257,8 @@ fn coverage_counts_each_nsqd_once_across_pages_and_members() {
     }
     let counted = &coverage(&db, None, 100).topics["a"]["c"];
     assert_eq!((counted.present, counted.missing), (200, 400));
+    let named = &coverage(&db, Some(("a", "c")), 100).topics["a"]["c"];
+    assert_eq!((named.present, named.missing), (200, 400));
 }
 
 #[test]
