@@ -46,5 +46,7 @@ mod net;
 pub mod nsqd;
 mod security;
 pub mod server;
+#[cfg(test)]
+mod tests;
 mod text;
 pub mod version;

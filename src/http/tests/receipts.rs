@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::Request;
-use raftlookupd_raft::owner::SharedOwner;
-use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle};
+use raftlookupd_raft::NodeHandle;
 use tokio::sync::watch;
 
 use super::TestMember;
 use crate::nsqd::handle::OwnerHandle;
+use crate::tests::start_single_node;
 
 async fn settles_receipt(node: &NodeHandle, method: &str, target: &str) -> bool {
     let (_sender, node) = watch::channel(Some(node.clone()));
@@ -45,34 +45,7 @@ async fn settles_receipt(node: &NodeHandle, method: &str, target: &str) -> bool 
 #[tokio::test]
 async fn reads_changes_and_backups_wait_for_earlier_receipts() {
     let dir = tempfile::tempdir().unwrap();
-    let config = MemberConfig {
-        name: "m1".into(),
-        data_path: dir.path().join("data"),
-        peer_listener: None,
-        peer_broadcast_address: "127.0.0.1:0".into(),
-        tcp_address: String::new(),
-        security: Default::default(),
-        bootstrap_mode: BootstrapMode::SingleMember,
-        max_peer_connections: 16,
-        peer_allow: None,
-        heartbeat_interval: Duration::from_millis(100),
-        election_timeout: Duration::from_millis(250)..Duration::from_millis(400),
-        read_lease: false,
-        member_timeout: Duration::from_secs(300),
-        wall_clock: || 1_700_000_000_000,
-        snapshot_count: 5_000,
-        min_free_bytes: Some(0),
-        max_memory_bytes: Some(0),
-        scrub_interval: Duration::ZERO,
-        registration_retention: Duration::ZERO,
-        common_settings: Vec::new(),
-        startup: Default::default(),
-        unusable_files: Default::default(),
-    };
-    let node = NodeHandle::start(config, SharedOwner::default())
-        .await
-        .unwrap();
-    node.wait_until_caught_up().await;
+    let node = start_single_node(dir.path()).await;
     let check = async |method: &str, target: &str, expected: bool| {
         let is_settled = Box::pin(settles_receipt(&node, method, target)).await;
         assert_eq!(is_settled, expected, "{method} {target}");
