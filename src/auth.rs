@@ -120,4 +120,39 @@ mod tests {
         let ended = tokio::time::timeout(long_before_the_next_check, grant.revoked());
         ended.await.unwrap();
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn grant_is_revoked_as_soon_as_a_reload_removes_its_scope() {
+        let with_token = |scope| {
+            format!(
+                "[tokens.ci]\nhash = '{}'\nscopes = ['{scope}']",
+                hash_token("secret")
+            )
+        };
+        for (authorization, before, after) in [
+            (
+                Some(b"Bearer secret".into()),
+                with_token("read"),
+                with_token("nsqd"),
+            ),
+            (
+                None,
+                "anonymous = ['read']".into(),
+                "anonymous = ['nsqd']".into(),
+            ),
+        ] {
+            let (rules, current) = watch::channel(AccessRules::parse(&before).unwrap());
+            let grant = Grant {
+                auth: Arc::new(AuthFile::new(current)),
+                authorization,
+                scope: Scope::Read,
+            };
+            let mut revoked = std::pin::pin!(grant.revoked());
+            for (text, is_revoked) in [(&before, false), (&before, false), (&after, true)] {
+                rules.send_replace(AccessRules::parse(text).unwrap());
+                let ended = tokio::time::timeout(Duration::from_secs(1), &mut revoked).await;
+                assert_eq!(ended.is_ok(), is_revoked, "{text}");
+            }
+        }
+    }
 }

@@ -343,4 +343,61 @@ mod tests {
         let found = authorize_to_string(&rules, &format!("Bearer {long}"), Scope::Read);
         assert!(found.starts_with("the token is not known"), "{found}");
     }
+
+    #[test]
+    fn a_token_has_only_its_own_scopes_and_ends_at_its_own_expiry() {
+        let scopes = <Scope as clap::ValueEnum>::value_variants();
+        let entry = |scope: &Scope| {
+            let (name, hash) = (scope.name(), hash_token(scope.name()));
+            let expires = if *scope == Scope::Write {
+                "expires = 2027-01-15T08:00:00Z"
+            } else {
+                ""
+            };
+            format!("[tokens.{name}]\nhash = '{hash}'\nscopes = ['{name}']\n{expires}\n")
+        };
+        // A file without `anonymous` allows nothing without a token.
+        let rules = AccessRules::parse(&String::from_iter(scopes.iter().map(entry))).unwrap();
+        for &needed in scopes {
+            assert!(rules.authorize(None, needed, NOW).is_err(), "{needed:?}");
+            for &held in scopes {
+                let header = format!("Bearer {}", held.name());
+                let allows = |now| {
+                    rules
+                        .authorize(Some(header.as_bytes()), needed, now)
+                        .is_ok()
+                };
+                let has_scope = held == needed || (held, needed) == (Scope::Read, Scope::Nsqd);
+                assert_eq!(
+                    [NOW - 1, NOW].map(allows),
+                    [has_scope, has_scope && held != Scope::Write],
+                    "{held:?} for {needed:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_exact_token_matches_the_whole_hash() {
+        let mut rules = AccessRules::parse(&file("[]", "['read']", "")).unwrap();
+        let allows = |rules: &AccessRules, header: &str| {
+            authorize_to_string(rules, header, Scope::Read) == "ci"
+        };
+        assert!(allows(&rules, &format!("bearer {SECRET}")));
+        for header in [
+            "Bearer ".into(),
+            format!("Digest {SECRET}"),
+            format!("Bearer {SECRET} x"),
+            format!("Bearer {}", SECRET.to_uppercase()),
+            format!("Bearer {}", hash_token(SECRET)),
+            format!("Bearer {}", hex(&sha256(SECRET))),
+        ] {
+            assert!(!allows(&rules, &header), "{header}");
+        }
+        for index in 0..32 {
+            rules.tokens[0].hash = sha256(SECRET);
+            rules.tokens[0].hash[index] ^= 1;
+            assert!(!allows(&rules, &format!("Bearer {SECRET}")), "{index}");
+        }
+    }
 }

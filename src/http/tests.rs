@@ -632,3 +632,50 @@ async fn cross_origin_writes_are_rejected() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_token_counts_only_in_the_header_of_its_own_request() {
+    let member = member_with_tokens("").await;
+    assert_eq!(
+        member
+            .request_with_token("GET", "/info", "read")
+            .await
+            .status,
+        200
+    );
+    let request = Request::builder()
+        .uri("/info?token=read&access_token=read")
+        .header("cookie", "token=read")
+        .header("proxy-authorization", "Bearer read");
+    assert_eq!(
+        member
+            .send(request.body(Body::empty()).unwrap())
+            .await
+            .status,
+        401
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_cannot_escape_the_rate_limit_with_headers_or_wrong_tokens() {
+    let auth = member_with_tokens("").await.interface.state.auth.clone();
+    let member = TestMember::with_state(|state| {
+        state.auth = auth;
+        state.request_limiter = Some(RequestLimiter::new(1));
+    })
+    .await;
+    let mut statuses = Vec::new();
+    for number in 0..50 {
+        let request = Request::builder()
+            .uri("/info")
+            .header("authorization", format!("Bearer {number}"))
+            .header("x-forwarded-for", format!("10.0.0.{number}"));
+        statuses.push(
+            member
+                .send(request.body(Body::empty()).unwrap())
+                .await
+                .status,
+        );
+    }
+    assert!(statuses.contains(&429), "{statuses:?}");
+}

@@ -60,3 +60,81 @@ async fn a_member_stops_if_a_background_task_panics_or_ends() {
         assert_eq!(error.exit_code(), 1);
     }
 }
+
+/// Returns the limiters of the V1 interface and of HTTP that a member with these flags would use.
+fn limiters(flags: &[&str]) -> [ConnectionLimiter; 2] {
+    let directory = tempfile::tempdir().unwrap();
+    let data_path = format!("--data-path={}", directory.path().display());
+    let args = [
+        &[
+            "--tcp-address=127.0.0.1:0",
+            "--http-address=127.0.0.1:0",
+            &data_path,
+        ],
+        flags,
+    ]
+    .concat();
+    let Ok(Invocation::Member { config, .. }) =
+        config::load(args.iter().map(Into::into), [], "host1")
+    else {
+        panic!("the flags are not valid");
+    };
+    let quiet = LogSettings {
+        level: LogLevel::Fatal,
+        ..LogSettings::default()
+    };
+    let (log, _) = quiet.start();
+    let (security, metrics) = preflight::prepare(&config).unwrap();
+    let (listeners, limits) = (
+        Listeners::bind(&config).unwrap(),
+        raise_open_file_limit(false),
+    );
+    let member = Member::new(
+        *config,
+        metrics,
+        &security,
+        limits,
+        0,
+        &mut Tasks::default(),
+    );
+    let (tcp, http) = member
+        .server_states(&listeners, limits, &security, log)
+        .unwrap();
+    [tcp.limiter, http.http_limiter]
+}
+
+#[tokio::test]
+async fn each_port_admits_only_the_addresses_of_its_own_allow_list() {
+    let [tcp, http] = limiters(&[
+        "--tcp-allow=10.1.0.0/16,fd00::1",
+        "--http-allow=10.2.0.0/16,fd00::2",
+    ]);
+    for (address, expected) in [
+        ("10.1.0.1", [true, false]),
+        ("10.2.0.1", [false, true]),
+        ("fd00::1", [true, false]),
+        ("fd00::2", [false, true]),
+        ("127.0.0.1", [false, false]),
+        ("::1", [false, false]),
+    ] {
+        let client = address.parse().unwrap();
+        let slots = [tcp.acquire(client).await, http.acquire(client).await];
+        assert_eq!(slots.map(|slot| slot.is_some()), expected, "{address}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_port_limits_the_connections_of_an_ipv6_network() {
+    for limiter in limiters(&["--max-connections-per-client=2"]) {
+        let mut slots = Vec::new();
+        for address in ["fd00::1", "fd00::2", "fd00::3", "fd00:0:0:1::1"] {
+            let acquired = limiter.acquire(address.parse().unwrap());
+            let slot = tokio::time::timeout(Duration::from_secs(60), acquired).await;
+            slots.push(slot.unwrap().inspect(|slot| slot.mark_used()));
+        }
+        assert_eq!(
+            Vec::from_iter(slots.iter().map(Option::is_some)),
+            [true, true, false, true]
+        );
+    }
+}

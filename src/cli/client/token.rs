@@ -147,4 +147,26 @@ mod tests {
             assert_eq!(found, expected, "{text:?}");
         }
     }
+
+    #[test]
+    fn a_401_releases_the_token_for_one_plain_route_only() {
+        let token = Token {
+            header: bearer_header("rlk_1").unwrap(),
+            prefers_https: true,
+            required_by: Arc::default(),
+        };
+        token.header_after_401(&Method::POST, &Uri::from_static("http://a:1/x?topic=a"));
+        for (method, url, is_sent) in [
+            (Method::POST, "http://a:1/x?topic=b", true),
+            (Method::GET, "https://b:1/y", true),
+            (Method::GET, "http://a:1/x", false),
+            (Method::POST, "http://a:1/y", false),
+            (Method::POST, "http://a:2/x", false),
+            (Method::POST, "http://b:1/x", false),
+        ] {
+            let header = token.header_for(&method, &Uri::from_static(url));
+            assert_eq!(header.is_some(), is_sent, "{method} {url}");
+        }
+        assert!(!format!("{token:?}").contains("rlk_1"));
+    }
 }

@@ -148,4 +148,16 @@ mod tests {
         assert_eq!(limiter.refilled_at.len(), 1);
         assert!(!limiter.allows(ip(max_clients), later));
     }
+
+    #[test]
+    fn the_addresses_of_an_ipv6_network_share_a_bucket() {
+        let limiter = RequestLimiter::new(1);
+        let allows = |network, host| {
+            limiter
+                .check([0x2001, 0xdb8, 0, network, 0, 0, 0, host].into())
+                .is_ok()
+        };
+        assert!(!(0..100).all(|host| allows(0, host)));
+        assert!((1..100).all(|network| allows(network, 0)));
+    }
 }

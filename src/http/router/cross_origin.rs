@@ -69,4 +69,10 @@ mod tests {
             assert_eq!(is_cross_origin(&headers), expected, "{headers:?}");
         }
     }
+
+    #[test]
+    fn an_origin_without_a_host_to_compare_is_foreign() {
+        let headers = HeaderMap::from_iter([(ORIGIN, "http://a.example".parse().unwrap())]);
+        assert!(is_cross_origin(&headers));
+    }
 }

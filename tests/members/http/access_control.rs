@@ -5,13 +5,17 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::sync::mpsc;
 
+use chrono::{DateTime, Utc};
+
 use crate::support::certificates::{CertificateAuthority, connect_tls};
-use crate::support::cli::{CommandOutput, new_token, program_command, run_cli, run_command};
+use crate::support::cli::{
+    CommandOutput, new_token, program_command, run_cli, run_command, run_program,
+};
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{WAIT_TIMEOUT, free_port, mock_http, wait_for, wait_until};
+use crate::support::{WAIT_TIMEOUT, assert_contains, free_port, mock_http, wait_for, wait_until};
 
 /// Runs a command with a token from a file.
 fn run_with_token(member: &Member, token: &str, args: &[&str]) -> CommandOutput {
@@ -467,4 +471,124 @@ fn a_plain_route_gets_the_token_at_once_after_its_first_401() {
     );
     // Each topic takes a request. Only those that are in flight together with the first are refused.
     assert!(refusals.try_iter().count() < TOPIC_COUNT / 2);
+}
+
+#[test]
+fn a_token_from_the_flag_overrides_the_variable_which_overrides_the_variables_file() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["rlk_flag", "rlk_file"] {
+        fs::write(dir.path().join(name), name).unwrap();
+    }
+    let (sender, tokens) = mpsc::channel();
+    let port = mock_http::serve_with_headers(move |_, _, headers| {
+        let token = headers.iter().find_map(|line| line.split_once("Bearer "));
+        sender
+            .send(token.map(|(_, token)| token.to_string()))
+            .unwrap();
+        (200, r#"{"version":"1.3.0","topics":[]}"#.into())
+    });
+    for (args, variable, expected) in [
+        (
+            &["topics", "--token-file=rlk_flag"][..],
+            "rlk_variable",
+            "rlk_flag",
+        ),
+        (&["topics"], "rlk_variable", "rlk_variable"),
+        (&["topics"], "", "rlk_file"),
+    ] {
+        run_command(
+            program_command(args)
+                .arg(format!("--endpoints=127.0.0.1:{port}"))
+                .env("RAFTLOOKUPD_TOKEN", variable)
+                .env("RAFTLOOKUPD_TOKEN_FILE", "rlk_file")
+                .current_dir(&dir),
+        )
+        .expect_code(0);
+        assert_eq!(tokens.try_iter().last().flatten().unwrap(), expected);
+    }
+}
+
+#[test]
+fn a_new_token_expires_after_the_requested_time() {
+    let before = Utc::now().timestamp();
+    let output = run_program(&["token", "ci", "--scope=read", "--expires=48h"]).expect_code(0);
+    let (_, expires) = output.stdout.trim().split_once("expires = ").unwrap();
+    let created = DateTime::parse_from_rfc3339(expires).unwrap().timestamp() - 48 * 3600;
+    assert!(
+        (before..=Utc::now().timestamp()).contains(&created),
+        "{output:?}"
+    );
+    assert!(!output.stdout.contains(output.stderr.trim()), "{output:?}");
+}
+
+#[test]
+fn commands_verify_a_member_with_the_first_ca_file_that_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let [ca, _other] = ["ca", "other"].map(|name| CertificateAuthority::new(dir.path(), name));
+    let address = format!("127.0.0.1:{}", free_port());
+    let mut member = Member::single(&[&format!("--https-address={address}")]);
+    member.args.extend(ca.issue("a").client_tls_flags());
+    member.start_and_wait();
+    for (line, variable, system, is_trusted) in [
+        ("topics --ca-file=ca.pem", "other.pem", "other.pem", true),
+        ("topics --ca-file=other.pem", "ca.pem", "ca.pem", false),
+        ("topics", "other.pem", "ca.pem", false),
+        ("topics", "", "ca.pem", true),
+        ("topics", "", "other.pem", false),
+        ("health", "other.pem", "", false),
+        ("backup -", "other.pem", "", false),
+    ] {
+        let output = run_command(
+            program_command(&Vec::from_iter(line.split(' ')))
+                .arg(format!("--endpoints=https://{address}"))
+                .env("RAFTLOOKUPD_CA_FILE", variable)
+                .env("SSL_CERT_FILE", system)
+                .current_dir(&dir),
+        );
+        assert_eq!(
+            (output.code == Some(0), output.stderr.contains("unknown CA")),
+            (is_trusted, !is_trusted),
+            "{line}: {output:?}"
+        );
+    }
+
+    // The files for members are never used for nsqds.
+    for (variable, code) in [("CA", 0), ("CERT", 0), ("NSQD_CA", 1), ("NSQD_CERT", 1)] {
+        let endpoints = format!("--endpoints=127.0.0.1:{}", member.http_port);
+        let mut queues = program_command(&["queues", &endpoints]);
+        run_command(queues.env(format!("RAFTLOOKUPD_{variable}_FILE"), "missing"))
+            .expect_code(code);
+    }
+}
+
+#[test]
+fn the_status_warns_of_another_members_weaker_settings_and_expired_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::prepare(2, &[]);
+    for member in &mut cluster.members {
+        let file = dir.path().join(&member.name);
+        fs::write(&file, "anonymous = [\"read\"]\n").unwrap();
+        member.add_flag(&format!("--auth-file={}", file.display()));
+    }
+    cluster.members[0].add_flag("--tcp-allow=127.0.0.1");
+    let expired = CertificateAuthority::new(dir.path(), "ca").issue_for("b", "127.0.0.1", 2020);
+    cluster.members[1].args.extend(expired.client_tls_flags());
+    cluster.start_and_wait();
+    new_token(&dir.path().join("b"), "ci", "write");
+
+    let member = &cluster.members[0];
+    let tokens_differ = "the checksum of the tokens in --auth-file is";
+    wait_until("the tokens differ", || {
+        member
+            .get("/cluster/health")
+            .is_some_and(|health| health.body.contains(tokens_differ))
+    });
+    let status = member.cli("status").stdout;
+    for warning in [
+        tokens_differ,
+        "--tcp-allow is not set at b",
+        "--tls-cert of b expired",
+    ] {
+        assert_contains(&status, warning);
+    }
 }

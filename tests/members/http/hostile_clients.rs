@@ -292,3 +292,27 @@ fn a_connection_that_has_had_its_last_response_costs_its_client_no_other() {
     });
     pool.iter().for_each(|stream| ping(stream, "keep-alive"));
 }
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.9")]
+fn an_nsqd_outside_the_announce_allow_list_registers_nothing() {
+    let member = Member::start_single(&["--announce-allow=127.0.0.1=h1"]);
+    let _allowed = member.register_nsqd("h1", "orders", "");
+    let body = br#"{"broadcast_address":"h1","hostname":"h1","tcp_port":1,"http_port":2,"version":"1.3.0"}"#;
+    let length = u32::try_from(body.len()).unwrap().to_be_bytes();
+    let mut stream = connect_from(FLOOD_SOURCE, member.tcp_port);
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream
+        .write_all(&[&b"  V1IDENTIFY\n"[..], &length, body, b"REGISTER mails\n"].concat())
+        .unwrap();
+    stream.shutdown(std::net::Shutdown::Write).unwrap();
+
+    let mut responses = Vec::new();
+    stream.read_to_end(&mut responses).unwrap();
+    assert!(
+        responses.ends_with(b"is not allowed from here"),
+        "{}",
+        responses.escape_ascii()
+    );
+    assert_eq!(member.wait_for_topics(), ["orders"]);
+}
