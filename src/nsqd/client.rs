@@ -540,6 +540,11 @@ impl From<String> for NsqdError {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+    use tokio_rustls::TlsAcceptor;
+
     use super::*;
 
     #[test]
@@ -611,5 +616,137 @@ mod tests {
             let client = NsqdClient::new(address, format!("http://{address}"), &tls);
             assert_eq!(client.uptime("orders", 16).await.map_err(drop), expected);
         }
+    }
+
+    const INFO: &str =
+        r#"{"version":"1.3.0","broadcast_address":"localhost","hostname":"h1","tcp_port":4150}"#;
+
+    /// The nsqd that [`INFO`] describes.
+    fn registered_nsqd() -> Producer {
+        Producer {
+            remote_address: "127.0.0.1:1".into(),
+            hostname: "h1".into(),
+            broadcast_address: "localhost".into(),
+            tcp_port: 4150,
+            version: "1.3.0".into(),
+            ..Producer::default()
+        }
+    }
+
+    /// Gives the same response to every request. `head` is the status, and may go on with headers.
+    async fn serve(head: &str, body: &str, tls: Option<TlsAcceptor>) -> SocketAddr {
+        async fn respond(stream: impl AsyncRead + AsyncWrite + Unpin, response: &str) {
+            let mut lines = BufReader::new(stream).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                if line.is_empty() {
+                    // The client may refuse the response before its end.
+                    let _ = lines.get_mut().write_all(response.as_bytes()).await;
+                    let _ = lines.get_mut().shutdown().await;
+                    return;
+                }
+            }
+        }
+        let length = body.len();
+        let response = format!(
+            "HTTP/1.1 {head}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        );
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                match &tls {
+                    None => respond(stream, &response).await,
+                    Some(tls) => {
+                        if let Ok(stream) = tls.accept(stream).await {
+                            respond(stream, &response).await;
+                        }
+                    }
+                }
+            }
+        });
+        address
+    }
+
+    async fn connect_error(
+        address: SocketAddr,
+        nsqd: &Producer,
+        ca: Option<&str>,
+    ) -> Option<NsqdError> {
+        let tls = crate::security::tls::cli_client_config(ca.map(str::as_bytes), None).unwrap();
+        NsqdClient::connect_to_any(&[address], nsqd, &tls)
+            .await
+            .err()
+    }
+
+    #[tokio::test]
+    async fn an_nsqd_is_not_reached_through_a_redirect_or_an_unusable_address() {
+        let (nsqd, address) = (registered_nsqd(), serve("200 OK", INFO, None).await);
+        assert_eq!(connect_error(address, &nsqd, None).await, None);
+
+        let redirect = format!("307 Temporary Redirect\r\nLocation: http://{address}/info");
+        let error = connect_error(serve(&redirect, INFO, None).await, &nsqd, None).await;
+        assert_eq!(error, Some(NsqdError::Other("it answers 307".into())));
+
+        // The kernel would connect this address to the same listener.
+        let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+        assert!(connect_error(unspecified, &nsqd, None).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn an_nsqd_must_identify_itself_completely_and_briefly() {
+        let nsqd = registered_nsqd();
+        let padded = INFO.to_string() + &" ".repeat(MAX_RESPONSE_BYTES);
+        for (head, body) in [
+            ("404 Not Found", ""),
+            ("200 OK", "{}"),
+            ("200 OK", &INFO.replace("1.3.0", "")),
+            ("200 OK", &INFO.replace("localhost", "")),
+            ("200 OK", &padded),
+        ] {
+            let error = connect_error(serve(head, body, None).await, &nsqd, None).await;
+            assert!(error.is_some(), "{}", body.trim());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_local_nsqd_is_not_taken_for_a_remote_one_that_announces_loopback() {
+        let address = serve("200 OK", INFO, None).await;
+        for (hostname, is_same) in [("h1", true), ("h2", false)] {
+            let nsqd = Producer {
+                remote_address: "10.0.0.7:1".into(),
+                hostname: hostname.into(),
+                ..registered_nsqd()
+            };
+            let error = connect_error(address, &nsqd, None).await;
+            assert_eq!(error.is_none(), is_same, "{error:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_nsqd_that_requires_tls_must_prove_its_name_and_identify_itself() {
+        let connect = async |host: &str, info: &str| {
+            let issued = rcgen::generate_simple_self_signed([host.into()]).unwrap();
+            #[allow(deprecated)] // see src/security/tls.rs
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let server = rustls::ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![issued.cert.der().clone()], issued.signing_key.into())
+                .unwrap();
+            let port = serve("200 OK", info, Some(Arc::new(server).into()))
+                .await
+                .port();
+            let refusal = format!(r#"{{"message":"TLS_REQUIRED","https_port":{port}}}"#);
+            let plain = serve("403 Forbidden", &refusal, None).await;
+            connect_error(plain, &registered_nsqd(), Some(&issued.cert.pem())).await
+        };
+        assert_eq!(connect("localhost", INFO).await, None);
+        assert!(matches!(
+            connect("other", INFO).await,
+            Some(NsqdError::HttpsFails(_))
+        ));
+        let other_nsqd = connect("localhost", &INFO.replace("4150", "5150")).await;
+        assert!(matches!(other_nsqd, Some(NsqdError::OtherNsqd(_))));
     }
 }
