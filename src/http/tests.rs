@@ -1,5 +1,6 @@
 //! Tests the routes, limits and metrics of the interface, without sockets or a registry.
 
+mod backups;
 mod openapi;
 mod receipts;
 

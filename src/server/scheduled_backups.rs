@@ -348,4 +348,32 @@ mod tests {
         prune(dir.path(), "raftlookupd-01234567-", 0, u64::MAX).unwrap();
         assert_eq!(std::fs::read_dir(&dir).unwrap().count(), names.len());
     }
+
+    #[tokio::test]
+    async fn a_failed_backup_is_an_error_and_removes_no_older_one() {
+        let [data, dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        // A new name has more digits than these, and so exceeds the limit of 255 bytes.
+        let prefix = "x".repeat(225);
+        for day in 1..=2 {
+            let name = format!("{prefix}2020010{day}T080000Z-1.backup");
+            std::fs::write(dir.path().join(name), "x").unwrap();
+        }
+        let backups = ScheduledBackups {
+            schedule: BackupSchedule {
+                dir: dir.path().into(),
+                interval: Duration::from_secs(3600),
+                keep: 1,
+            },
+            node: crate::tests::start_single_node(data.path()).await,
+            metrics: Arc::new(Metrics::new()),
+        };
+        // On a busy machine, the barrier may fail, which only postpones the backup.
+        let mut has_failed = false;
+        for _ in 0..10 {
+            has_failed = has_failed || backups.take_if_due(&prefix, None).await.is_err();
+        }
+        assert!(has_failed);
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 2);
+        backups.node.shutdown().await;
+    }
 }

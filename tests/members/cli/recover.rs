@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::support::cli::{CommandOutput, program_command, run_command};
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
-use crate::support::wait_until;
+use crate::support::{read_all_files, wait_until};
 
 fn recover(data_paths: &[&Path], extra_args: &[&str]) -> CommandOutput {
     let mut command = program_command(&["recover"]);
@@ -111,6 +111,7 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
     member.create_topic("orders");
     // The data path is in use.
     recover(&[&member.data_path], &["--set-aside"]).expect_code(74);
+    recover(&[&member.data_path], &["--force-new-cluster"]).expect_code(74);
     member.terminate();
     let queue = member.data_path.join("orders.diskqueue.000000.dat");
     std::fs::write(&queue, "messages").unwrap();
@@ -125,8 +126,18 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
     member.start();
     assert!(member.wait_for_topics().is_empty());
     member.terminate();
-    // Nothing was lost.
+    // Nothing was lost, and a report changes no data. Opening a data path locks it, and may update sled's files and
+    // the hard state.
+    let files = || {
+        let mut files = read_all_files(&kept);
+        for name in ["LOCK", "sled", "mark"] {
+            files.retain(|path, _| !path.starts_with(kept.join(name)));
+        }
+        files
+    };
+    let before = files();
     let text = recovery_report(&[&kept], &[]);
+    assert!(files() == before, "the report has changed a file");
     assert!(text.contains("1 topic,"), "{text}");
 }
 

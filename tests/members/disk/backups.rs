@@ -2,6 +2,7 @@
 //! without a limit. The schedule follows from the names of the files, so the tests backdate files instead of waiting.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use chrono::{TimeDelta, Utc};
@@ -58,6 +59,7 @@ fn a_backup_is_written_after_the_interval_and_not_before() {
     wait_for_reported_age(&member, 0);
     let [previous, new] = list_files(dir, "backup").try_into().unwrap();
     assert_eq!(previous, overdue);
+    assert_eq!(new.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     run_program(&["backup", "export", new.to_str().unwrap()]).expect_stdout(0, "orders");
 }
 
