@@ -39,3 +39,28 @@ fn check_decodable(value: LogValue<'_>) -> Result<()> {
         LogValue::CommitPoint(bytes) => decode::<Option<LogId>>("a commit point", bytes).map(drop),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raftlookupd_storage::Error;
+    use raftlookupd_storage::wal::RaftLog;
+
+    use super::*;
+    use crate::consensus::fixtures::temp_store;
+
+    #[test]
+    fn a_log_with_a_value_that_cannot_be_decoded_is_refused() {
+        let writes: [fn(&RaftLog) -> Result<()>; 3] = [
+            |log| log.append(vec![(0, vec![0xff])], drop),
+            |log| log.purge(0, &[0xff]),
+            |log| log.save_committed(&[0xff]),
+        ];
+        for write in writes {
+            let (dir, store) = temp_store();
+            write(&store.log()).unwrap();
+            store.close().unwrap();
+            let opened = open(dir.path());
+            assert!(matches!(opened, Err(Error::UnsupportedLog { .. })));
+        }
+    }
+}

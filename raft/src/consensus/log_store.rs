@@ -636,4 +636,72 @@ mod tests {
         recent.push(blank_entry(17), 100);
         assert_eq!(read(&recent, 17, 99, 1000), Some(vec![17]));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_higher_vote_is_found_after_a_restart() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        for vote in [
+            Vote::new(1, 2),
+            Vote::new(1, 3),
+            Vote::new_committed(1, 3),
+            Vote::new_committed(1, 4),
+            Vote::new(2, 4),
+            Vote::new_committed(3, 1),
+        ] {
+            log.save_vote(&vote).await.unwrap();
+            assert_eq!(log.read_state.vote(), Some(vote));
+            let found = LogStore::new(store.log()).read_vote().await.unwrap();
+            let found = found.map(|found| (found.leader_id, found.committed));
+            assert_eq!(found, Some((vote.leader_id, false)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_vote_that_was_not_stored_fails_again() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        store.close().unwrap();
+        for _ in 0..2 {
+            log.save_vote(&Vote::new(1, 2)).await.unwrap_err();
+            assert_eq!(log.read_state.vote(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_commit_point_is_never_beyond_the_log() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        log.purge(log_id(5)).await.unwrap();
+        for (saved, expected) in [(4, 4), (6, 5)] {
+            log.save_committed(Some(log_id(saved))).await.unwrap();
+            assert_eq!(log.read_committed().await.unwrap(), Some(log_id(expected)));
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_entry_is_written_once_and_durably() {
+        let (_dir, store) = temp_store();
+        let log = LogStore::new(store.log());
+        let members = [(1, crate::tests::fixtures::node(1))].into();
+        let hold = store.log().hold_writes();
+        assert!(is_pending(log.bootstrap(&members)));
+        hold.release();
+        assert!(!log.bootstrap(&members).await.unwrap());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_log_without_entries_ends_at_its_purge_point_after_a_restart() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        log.save_vote(&Vote::new(3, 2)).await.unwrap();
+        log.purge(log_id(5)).await.unwrap();
+
+        let info = log_info(&store.log()).unwrap();
+        assert_eq!((info.term, info.last_log_id), (3, Some(log_id(5))));
+        let log = LogStore::new(store.log());
+        assert!(!log.bootstrap(&BTreeMap::new()).await.unwrap());
+        let now = tokio::time::Instant::now();
+        assert!(!log.read_state.leases().grant(2, 4, now));
+    }
 }

@@ -320,3 +320,21 @@ fn a_committed_write_is_not_acknowledged_before_it_is_applied() {
         assert_eq!(response.await.unwrap().log_id, log_id(2));
     });
 }
+
+#[test]
+fn the_stored_vote_is_at_least_each_granted_vote() {
+    run_in_real_time(async {
+        let fixture = Fixture::start(Vote::new(1, 2)).await;
+        let mut highest_granted = (0, 0);
+        for term in [2, 4, 3, 5] {
+            for candidate in [2, 3, 2] {
+                if fixture.grants(term, candidate).await {
+                    highest_granted = highest_granted.max((term, candidate));
+                }
+                let stored = fixture.store.log().vote().unwrap().unwrap();
+                assert!((stored.term, stored.node_id) >= highest_granted);
+            }
+        }
+        assert_eq!(highest_granted, (5, 3));
+    });
+}
