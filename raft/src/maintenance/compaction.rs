@@ -109,3 +109,57 @@ impl Compaction {
         Some(true)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::run_in_real_time;
+    use crate::tests::follower::Follower;
+
+    fn compaction_of(member: &Follower) -> Compaction {
+        Compaction {
+            raft: member.raft.clone(),
+            log: member.store.log(),
+            snapshots: member.store.snapshots(),
+            entries_per_snapshot: 10,
+            log_bytes_per_snapshot: 1_000,
+        }
+    }
+
+    #[test]
+    fn the_log_is_purged_only_up_to_the_second_newest_snapshot() {
+        run_in_real_time(async {
+            let member = Follower::start().await;
+            let compaction = compaction_of(&member);
+            for expected in [None, Some(2), Some(4)] {
+                member.apply_next().await;
+                member.apply_next().await;
+                let metrics = member.raft.metrics().borrow().clone();
+                assert_eq!(compaction.compact(&metrics).await, Some(true));
+                // openraft handles its requests in order, so it has purged the log when it responds to this one.
+                member.raft.with_raft_state(|_| ()).await.unwrap();
+                assert_eq!(member.store.log().purged_index(), expected);
+            }
+        });
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_enough_entries_or_bytes() {
+        run_in_real_time(async {
+            let member = Follower::start().await;
+            let compaction = compaction_of(&member);
+            for (entries, bytes, expected) in [
+                (9, 1_000, false),
+                (10, 0, true),
+                (1, 1_001, true),
+                (0, 1_001, false),
+            ] {
+                assert_eq!(
+                    compaction.is_due(entries, bytes),
+                    expected,
+                    "{entries}, {bytes}"
+                );
+            }
+        });
+    }
+}

@@ -150,3 +150,52 @@ impl Scrubber {
         self.log.scrub(throttle)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::run_in_real_time;
+    use crate::tests::follower::Follower;
+
+    /// A member with snapshots of entries 1 and 2, and its scrubber.
+    async fn setup() -> (Follower, Scrubber) {
+        let member = Follower::start().await;
+        member.snapshot_next().await;
+        member.snapshot_next().await;
+        let scrubber = Scrubber {
+            log: member.store.log(),
+            snapshots: member.store.snapshots(),
+            report: Arc::default(),
+            interval: Duration::ZERO,
+            stop: CancellationToken::new(),
+        };
+        (member, scrubber)
+    }
+
+    #[test]
+    fn every_damaged_snapshot_file_is_set_aside() {
+        run_in_real_time(async {
+            for (damaged, intact) in [(&[1][..], &[2][..]), (&[1, 2], &[])] {
+                let (member, scrubber) = setup().await;
+                for index in damaged {
+                    member.damage_snapshot(*index);
+                }
+                scrubber.scrub_once().unwrap();
+                assert_eq!(scrubber.snapshots.newest_first(), intact);
+                let counts = scrubber.report.counts();
+                assert_eq!(counts.damaged_snapshots, damaged.len() as u64);
+            }
+        });
+    }
+
+    #[test]
+    fn a_check_that_is_stopped_finds_no_damage_and_does_not_count() {
+        run_in_real_time(async {
+            let (_member, scrubber) = setup().await;
+            scrubber.stop.cancel();
+            scrubber.scrub_once().unwrap();
+            assert_eq!(scrubber.snapshots.newest_first(), [2, 1]);
+            assert_eq!(scrubber.report.counts(), ScrubCounts::default());
+        });
+    }
+}

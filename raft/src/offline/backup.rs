@@ -176,3 +176,71 @@ impl ReadyBackup {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raftlookupd_storage::backup::BackupReader;
+
+    use super::*;
+    use crate::tests::fixtures::run_in_real_time;
+    use crate::tests::follower::Follower;
+
+    fn source(stale: bool) -> BackupSource {
+        BackupSource {
+            cluster: 7,
+            member: "m1".into(),
+            software: "",
+            now: 1,
+            stale,
+        }
+    }
+
+    /// Takes a backup that must include this entry, and returns the origin in its file.
+    async fn back_up(member: &Follower, entry: LogId, stale: bool) -> BackupOrigin {
+        let backup = take(
+            &member.raft,
+            &member.store.snapshots(),
+            entry,
+            source(stale),
+        )
+        .await;
+        let path = member.store.data_path().join("a.backup");
+        backup.unwrap().write(&path).await.unwrap();
+        let reader = BackupReader::open(File::open(&path).unwrap(), &path).unwrap();
+        let origin = reader.origin().clone();
+        reader.load().unwrap();
+        origin
+    }
+
+    #[test]
+    fn a_backup_includes_the_last_entry_although_there_is_an_older_snapshot() {
+        run_in_real_time(async {
+            let member = Follower::start().await;
+            for stale in [false, true] {
+                let entry = member.apply_next().await;
+                let origin = back_up(&member, entry, stale).await;
+                assert_eq!((origin.term, origin.index), (1, entry.index));
+                assert_eq!((origin.cluster, origin.stale), (7, stale));
+            }
+        });
+    }
+
+    #[test]
+    fn an_older_snapshot_does_not_stand_in_for_one_that_was_set_aside() {
+        run_in_real_time(async {
+            let member = Follower::start().await;
+            member.snapshot_next().await;
+            member.snapshot_next().await;
+            let (snapshots, entry) = (
+                member.store.snapshots(),
+                member.raft.metrics().borrow().snapshot.unwrap(),
+            );
+            snapshots.set_aside(entry.index);
+            assert!(
+                open_newest(&snapshots, entry, source(false))
+                    .unwrap()
+                    .is_none()
+            );
+        });
+    }
+}
