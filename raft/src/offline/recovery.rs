@@ -281,11 +281,15 @@ fn unrecoverable_error(data_path: &Path, why: &str) -> Error {
 mod tests {
     //! Tests making a new cluster from data paths that were written without a process.
 
+    use std::sync::Arc;
+
     use raftlookupd_storage::event::{Event, Proposal};
+    use raftlookupd_storage::record_file::RecordFile;
 
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
-    use crate::tests::fixtures::node;
+    use crate::peer::verifier::PeerVerifier;
+    use crate::tests::fixtures::{FakeHosts, local_identity, node, verify_new_process};
 
     /// Writes the data path of a member that belongs to a cluster of three, with this event in its log.
     async fn write(data_path: &Path, id: MemberId, event: Event) {
@@ -363,5 +367,63 @@ mod tests {
             (contents.cluster_node_id, contents.last_entry),
             (None, (1, 1))
         );
+    }
+
+    #[tokio::test]
+    async fn the_new_id_of_a_removed_member_was_never_used() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::RemoveMember { member: 3 }).await;
+        let (_, _, mut member) = open_member(dir.path(), StateMachine::load_read_only).unwrap();
+        let mut db = RegistrationDb::new();
+        let removals = Proposal {
+            leader_events: [3, 8].map(|member| Event::RemoveMember { member }).into(),
+            ..Proposal::default()
+        };
+        db.apply(&removals).unwrap();
+        member.record_registry(&db);
+        assert_eq!(member.replacement_id, Some(9));
+    }
+
+    #[tokio::test]
+    async fn a_new_cluster_begins_in_a_new_term_and_knows_no_old_member() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::Sweep).await;
+        let vote = StoredVote {
+            term: 8,
+            node_id: 2,
+            committed: false,
+        };
+        Store::open(dir.path())
+            .unwrap()
+            .log()
+            .save_vote(vote)
+            .unwrap();
+        let (file, mut identity) = IdentityFile::read(dir.path()).unwrap();
+        identity.membership.as_mut().unwrap().initial_members = Some([(2, node(2))].into());
+        file.save(&identity).unwrap();
+        let load_peers = || {
+            let (me, connector) = (
+                Arc::new(local_identity(3)),
+                FakeHosts::default().connector(),
+            );
+            Arc::new(PeerVerifier::load(me, connector, BTreeMap::new(), dir.path()).unwrap())
+        };
+        verify_new_process(&load_peers(), 2).await;
+
+        let contents = force_new_cluster(dir.path()).await.unwrap();
+        assert_eq!((contents.vote_term, contents.last_entry), (9, (9, 2)));
+        assert!(load_peers().known_addresses().is_empty());
+        let (_, identity) = IdentityFile::read(dir.path()).unwrap();
+        assert_eq!(identity.membership.unwrap().initial_members, None);
+    }
+
+    #[tokio::test]
+    async fn an_inspection_does_not_raise_the_format() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::Sweep).await;
+        let format = RecordFile::new(dir.path().join(FORMAT_FILE));
+        format.save(&8_u32.to_be_bytes()).unwrap();
+        inspect(dir.path()).unwrap();
+        assert_eq!(format.load().unwrap().unwrap(), 8_u32.to_be_bytes());
     }
 }

@@ -235,11 +235,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     use raftlookupd_storage::backup::encode_header;
+    use raftlookupd_storage::event::{Event, Proposal};
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::tests::fixtures::{first_batch, node};
     use crate::types::LeaderId;
 
     const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
@@ -439,5 +441,80 @@ mod tests {
             assert!(!dir.path().join("new").exists());
         }
         restore_as(&listed, 50).unwrap();
+    }
+
+    /// A backup at entry 50 of term 3, with m1 to m3 in its membership. Member 1 is in its sixth incarnation. The registry
+    /// has recorded the removals of members 3 and 5.
+    fn backup_with_removed_members() -> Vec<u8> {
+        let mut db = RegistrationDb::new();
+        let proposal = Proposal {
+            batches: vec![first_batch(6, Vec::new())],
+            leader_events: [3, 5].map(|member| Event::RemoveMember { member }).into(),
+        };
+        db.apply(&proposal).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let members = BTreeMap::from([1, 2, 3].map(|id| (id, node(id))));
+        let membership = Membership::new(vec![[1, 2, 3].into()], members);
+        let last = LogId::new(LeaderId::new(3, 1), 50);
+        initialize_data_path(&store, &db, last, membership, 1).unwrap();
+        let origin = BackupOrigin {
+            cluster: 7,
+            member: "m1".into(),
+            index: 50,
+            term: 3,
+            state_hash: db.state_hash(),
+            taken_at: 1,
+            stale: false,
+        };
+        let (mut snapshot, _) = store.snapshots().open_checked(50).unwrap();
+        let mut backup = encode_header("", &origin, snapshot.metadata().unwrap().len()).unwrap();
+        snapshot.read_to_end(&mut backup).unwrap();
+        backup
+    }
+
+    /// Restores one member of a cluster of m1, m3 and n.
+    fn restore_member(backup: &[u8], data_path: &Path, name: &str) -> Result<RestoreSummary> {
+        let plan = RestorePlan {
+            data_path: data_path.into(),
+            name: name.into(),
+            members: ["m1", "m3", "n"]
+                .map(|name| (name.into(), format!("{name}:4162")))
+                .into(),
+            token: String::new(),
+        };
+        restore(BackupReader::open(backup, data_path).unwrap(), &plan)
+    }
+
+    #[test]
+    fn no_member_gets_an_id_whose_removal_the_registry_has_recorded() {
+        let backup = backup_with_removed_members();
+        for (name, id) in [("m3", 6), ("n", 7)] {
+            let dir = tempfile::tempdir().unwrap();
+            assert_eq!(restore_member(&backup, dir.path(), name).unwrap().id, id);
+        }
+    }
+
+    #[test]
+    fn a_restored_member_continues_after_the_backup_and_is_not_restored_again() {
+        let (backup, dir) = (backup_with_removed_members(), tempfile::tempdir().unwrap());
+        restore_member(&backup, dir.path(), "m1").unwrap();
+        let error = restore_member(&backup, dir.path(), "n").unwrap_err();
+        assert!(error.to_string().contains("is not empty"), "{error}");
+
+        let (_, identity) = IdentityFile::read(dir.path()).unwrap();
+        let own = identity.membership.unwrap();
+        assert_eq!((own.id, identity.incarnation), (1, 6));
+        assert_ne!(own.cluster, 7);
+        let store = Store::open(dir.path()).unwrap();
+        assert_eq!(store.log().vote().unwrap().unwrap().term, 4);
+        assert_eq!(store.log().purged_index(), Some(50));
+        let (_, header) = store.snapshots().open_checked(50).unwrap();
+        let membership = AppliedState::decode(&header.applied_state)
+            .unwrap()
+            .membership;
+        assert_eq!(Vec::from_iter(membership.voter_ids()), [1, 6, 7]);
+        let recorded = membership.membership().get_node(&1).unwrap();
+        assert_eq!(recorded.instance, identity.instance);
     }
 }
