@@ -276,6 +276,18 @@ impl FakeHosts {
         identity
     }
 
+    /// Starts a process with this identity, whose requests are handled by this function.
+    pub(crate) fn start_responding(
+        &self,
+        address: &str,
+        me: LocalIdentity,
+        respond: impl Fn(Request) -> Response + Send + Sync + 'static,
+    ) {
+        let id = me.cluster_node_id().unwrap().id;
+        let handler = Arc::new(move |_: MemberId, request| std::future::ready(respond(request)));
+        self.serve(address, FakePeer { me, id, handler });
+    }
+
     /// Refuses new connections at an address. Existing ones keep working.
     pub(crate) fn close_port(&self, address: &str) {
         self.0.lock().remove(address);

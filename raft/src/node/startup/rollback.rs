@@ -241,3 +241,6 @@ async fn collect_evidence_at(
     });
     join_all(requests).await.into_iter().flatten().collect()
 }
+
+#[cfg(test)]
+mod tests;
