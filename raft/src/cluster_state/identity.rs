@@ -272,6 +272,7 @@ impl IdentityFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::fixtures::local_identity;
 
     #[test]
     fn the_name_can_be_corrected_until_the_member_belongs_to_a_cluster() {
@@ -293,5 +294,72 @@ mod tests {
             refused.contains("holds the data of member \"b\""),
             "{refused}"
         );
+    }
+
+    #[test]
+    fn no_incarnation_is_used_again_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let start =
+            || IdentityFile::open(dir.path(), "a", &BootstrapMode::SingleMember, 1).unwrap();
+        assert_eq!([start(), start()].map(|(_, it)| it.incarnation), [1, 2]);
+        let (file, identity) = start();
+        assert_eq!(identity.incarnation, 3);
+
+        let me = Arc::new(local_identity(1));
+        let mut counter = IncarnationCounter::new(file, identity, me.clone());
+        assert_eq!(
+            [0, 6].map(|recorded| counter.advance(recorded).unwrap()),
+            [4, 7]
+        );
+        assert!(me.covers_peer_record(&PeerRecord {
+            id: 1,
+            boot_id: me.identity().boot_id,
+            watermark: AckWatermark::default(),
+            incarnation: 7,
+        }));
+        assert_eq!(start().1.incarnation, 8);
+    }
+
+    #[test]
+    fn a_boot_covers_exactly_what_the_previous_one_has_left_on_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        record_boot(&store, 1).unwrap();
+        let vote = StoredVote {
+            term: 4,
+            node_id: 2,
+            committed: false,
+        };
+        store.log().save_vote(vote).unwrap();
+        store.log().purge(9, b"").unwrap();
+        let history = record_boot(&store, 2).unwrap();
+        for (candidate, next_index, expected) in [(2, 10, true), (2, 11, false), (3, 0, false)] {
+            let record = PeerRecord {
+                id: 1,
+                boot_id: 1,
+                watermark: AckWatermark::new(LeaderId::new(4, candidate), next_index),
+                incarnation: 0,
+            };
+            assert_eq!(
+                history.covers(&record, AckWatermark::default()),
+                expected,
+                "{record:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_record_that_cannot_be_read_is_not_taken_for_a_missing_one() {
+        for name in [FILE_NAME, own_files::BOOT_HISTORY_FILE] {
+            let dir = tempfile::tempdir().unwrap();
+            let check = || check_data_path(dir.path(), "a", &BootstrapMode::SingleMember);
+            check().unwrap();
+            RecordFile::new(dir.path().join(name))
+                .save(&[0xff])
+                .unwrap();
+            check().unwrap_err();
+            std::fs::write(dir.path().join(name), "").unwrap();
+            check().unwrap_err();
+        }
     }
 }

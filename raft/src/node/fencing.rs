@@ -83,7 +83,11 @@ mod tests {
     use raftlookupd_storage::event::{Event, Proposal};
 
     use super::*;
-    use crate::tests::fixtures::{empty_registry, empty_verifier, run, verify_new_process};
+    use crate::peer::identity::boot_history::AckWatermark;
+    use crate::tests::fixtures::{
+        FakeHosts, empty_registry, empty_verifier, local_identity, run, verify_new_process,
+    };
+    use crate::types::LeaderId;
 
     #[test]
     fn only_a_peer_whose_removal_is_committed_is_forgotten() {
@@ -100,6 +104,55 @@ mod tests {
             tokio::spawn(persist_known_peers_periodically(verifier.clone(), state));
             tokio::time::sleep(2 * KNOWN_PEERS_PERSIST_INTERVAL).await;
             assert_eq!(verifier.known_addresses(), [("3".into(), 3)].into());
+        });
+    }
+
+    #[test]
+    fn the_watermarks_of_peers_are_stored_periodically() {
+        run(async {
+            let dir = tempfile::tempdir().unwrap();
+            let load = || {
+                let (me, connector) = (
+                    Arc::new(local_identity(1)),
+                    FakeHosts::default().connector(),
+                );
+                Arc::new(PeerVerifier::load(me, connector, [].into(), dir.path()).unwrap())
+            };
+            let (verifier, watermark) = (load(), AckWatermark::new(LeaderId::new(3, 2), 9));
+            verify_new_process(&verifier, 2).await;
+            verifier.raise_watermark(2, watermark);
+            tokio::spawn(persist_known_peers_periodically(
+                verifier,
+                empty_registry().0,
+            ));
+            tokio::time::sleep(2 * KNOWN_PEERS_PERSIST_INTERVAL).await;
+            assert_eq!(load().peer_record(2).unwrap().watermark, watermark);
+        });
+    }
+
+    /// A restart repairs a rollback, but only the operator can decide between two processes.
+    #[test]
+    fn a_fenced_process_stops() {
+        run(async {
+            let stop = async |reason| {
+                let (me, fatal_sender) = (Arc::new(local_identity(1)), FatalSender::new(None));
+                me.fence(reason);
+                stop_when_fenced(me, fatal_sender.clone()).await;
+                fatal_sender.send_replace(None)
+            };
+            let rolled_back = stop(FenceReason::RolledBack {
+                reported_by: "m2".into(),
+            })
+            .await;
+            assert!(matches!(rolled_back, Some(FatalError::DataPathOutdated(_))));
+            let duplicate = FenceReason::DuplicateNode {
+                reported_by: "m2".into(),
+                address: "1".into(),
+            };
+            assert!(matches!(
+                stop(duplicate).await,
+                Some(FatalError::Membership(_))
+            ));
         });
     }
 }

@@ -33,8 +33,12 @@ use crate::peer::message::{
     ReadIndexRequest, RemoteError, Request, Response,
 };
 use crate::peer::server::{RpcService, Server};
+use crate::peer::verifier::PeerVerifier;
 use crate::tasks::Tasks;
-use crate::tests::fixtures::{covers_watermark, node, run_in_real_time, verify_new_process};
+use crate::tests::fixtures::{
+    FakeHosts, covers_watermark, first_batch, node, proposal_of, run_in_real_time,
+    verify_new_process,
+};
 use crate::types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Member 1, whose log has only the initial membership.
@@ -42,8 +46,8 @@ struct Member {
     node: Arc<Node>,
     server: Arc<Server<RpcHandler>>,
     _tasks: Tasks,
-    _store: Store,
-    _dir: TempDir,
+    store: Store,
+    dir: TempDir,
 }
 
 pub(super) fn config(dir: &TempDir) -> MemberConfig {
@@ -110,8 +114,8 @@ impl Member {
             node,
             server,
             _tasks: tasks,
-            _store: store,
-            _dir: dir,
+            store,
+            dir,
         }
     }
 
@@ -456,4 +460,60 @@ fn openraft_gets_the_capped_heartbeat_interval() {
         assert_eq!(openraft.heartbeat_interval, expected);
         assert_eq!(openraft.election_timeout_max, lease);
     }
+}
+
+#[test]
+fn the_record_of_a_peer_has_its_incarnation_in_the_registry() {
+    run_in_real_time(async {
+        let member = Member::start_as_follower().await;
+        let mut batch = first_batch(4, Vec::new());
+        batch.member = 2;
+        member
+            .node
+            .state
+            .write(|db| db.apply(&proposal_of(batch)))
+            .unwrap();
+        assert_eq!(member.node.verifier.peer_record(2).unwrap().incarnation, 4);
+    });
+}
+
+#[test]
+fn a_member_that_stops_stores_the_watermarks_of_its_peers() {
+    run_in_real_time(async {
+        let member = Member::start_as_follower().await;
+        let (config, record) = (config(&member.dir), member.node.verifier.peer_record(2));
+        member.node.stop(&Some(member.store).into()).await;
+        let (me, connector) = (
+            member.node.local_identity.clone(),
+            FakeHosts::default().connector(),
+        );
+        let stored = PeerVerifier::load(me, connector, BTreeMap::new(), &config.data_path).unwrap();
+        assert_eq!(stored.peer_record(2), record);
+    });
+}
+
+#[test]
+fn a_member_of_a_larger_cluster_does_not_start_without_a_peer_port() {
+    run_in_real_time(async {
+        let dir = tempdir().unwrap();
+        let store = Store::open(&config(&dir).data_path).unwrap();
+        let identity = identity::Identity {
+            instance: node(1).instance,
+            name: node(1).name,
+            incarnation: 1,
+            membership: Some(OwnMembership {
+                cluster: 7,
+                id: 1,
+                initial_members: Some([1, 2].map(|id| (id, node(id))).into()),
+            }),
+        };
+        identity::IdentityFile::new(store.data_path())
+            .save(&identity)
+            .unwrap();
+        store.close().unwrap();
+        let (environment, owner) = (Environment::system(None).unwrap(), SharedOwner::default());
+        let started = Node::start(environment, config(&dir), owner, Handle::current()).await;
+        let error = started.err().unwrap().to_string();
+        assert!(error.contains("--peer-address"), "{error}");
+    });
 }

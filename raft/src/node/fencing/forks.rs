@@ -345,4 +345,29 @@ mod tests {
             ));
         });
     }
+
+    #[test]
+    fn a_conflict_ends_when_the_peer_is_replaced_or_removed() {
+        run(async {
+            let hosts = FakeHosts::default();
+            let (verifier, peers) = hosts.verifier_and_client();
+            let monitor = monitor(
+                FakeMetrics::new(&[&[1, 2, 3]], None).view(),
+                verifier,
+                peers,
+            );
+            hosts.start("2", 2);
+            for id in [2, 3, 10] {
+                monitor
+                    .peers
+                    .local_identity()
+                    .record_conflict(id, &node(id).address);
+            }
+            monitor.check_conflicts().await;
+            assert_eq!(
+                monitor.peers.local_identity().conflicts(),
+                [(3, "3".into())].into()
+            );
+        });
+    }
 }

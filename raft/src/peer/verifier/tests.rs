@@ -132,3 +132,44 @@ async fn a_record_that_cannot_be_stored_fails_one_connection_and_is_stored_later
     verifier.persist().unwrap();
     assert_eq!(load().known_addresses(), [("3".into(), 3)].into());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_with_the_boot_id_of_the_client_does_not_verify_it() {
+    let (hosts, verifier, _) = setup();
+    let there = hosts.start("2", 2);
+    let other_cluster = PeerIdentity {
+        cluster_node_id: Some(ClusterNodeId { cluster: 8, id: 2 }),
+        ..there.clone()
+    };
+    let other_data_path = PeerIdentity {
+        instance: 1,
+        ..there
+    };
+    for client in [other_cluster, other_data_path] {
+        let verified = verifier.verify(2, &client, Some("2".into())).await;
+        assert!(matches!(
+            verified,
+            Err(ConnectionRefusal::DialBackFailed { .. })
+        ));
+    }
+}
+
+#[test]
+fn known_peers_that_cannot_be_read_are_not_taken_for_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(own_files::KNOWN_PEERS_FILE);
+    check_readable(dir.path()).unwrap();
+    RecordFile::new(&path).save(&[0xff]).unwrap();
+    check_readable(dir.path()).unwrap_err();
+    std::fs::write(path, "").unwrap();
+    check_readable(dir.path()).unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_does_not_reach_an_older_copy_of_the_member() {
+    let (hosts, verifier, client) = setup();
+    let original = verify_new_process(&verifier, 2).await;
+    hosts.start("2", 2);
+    call(&client).await.unwrap_err();
+    assert!(verifier.is_verified(2, original));
+}
