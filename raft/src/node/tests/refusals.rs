@@ -1,5 +1,7 @@
 //! Tests the requests that a member refuses because of their sender, their age or its own state.
 
+use raftlookupd_storage::event::{Event, Proposal};
+
 use super::*;
 use crate::membership_change::MembershipChange;
 use crate::peer::identity::handshake::{ClusterNodeId, ConnectionRefusal, Recipient};
@@ -8,6 +10,7 @@ use crate::peer::message::{
     ProgressRequest, RemovalNotice, Rpc, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
 };
 use crate::tests::fixtures::{create_topic, first_batch, guest_request, hello, local_identity};
+use crate::types::PeerNode;
 
 const GUEST: RemoteCaller = RemoteCaller::Guest;
 
@@ -19,6 +22,12 @@ impl Member {
         assert!(member.node.state.wait_applied(1).await);
         wait_until(|| member.node.view.is_leader()).await;
         member
+    }
+
+    /// Adds member 2 as a learner.
+    async fn add_learner(&self, node: PeerNode) {
+        self.node.raft.add_learner(2, node, false).await.unwrap();
+        wait_until(|| self.node.view.is_member(2)).await;
     }
 
     async fn error(&self, from: RemoteCaller, request: Request) -> Option<RemoteError> {
@@ -263,5 +272,48 @@ fn entries_with_a_gap_do_not_reach_the_log() {
         assert!(member.rejects(2, request.into_request()).await);
         assert_eq!(member.node.log_store.last_index(), Some(0));
         assert!(!member.rejects(2, commit_first_entry(1, 2)).await);
+    });
+}
+
+#[test]
+fn only_an_announced_name_joins_and_only_at_its_address() {
+    run_in_real_time(async {
+        let member = Member::start_as_leader().await;
+        member
+            .add_learner(PeerNode::announced("m2".into(), "2".into()))
+            .await;
+        let join = |node| member.node.membership.admit_learner(node);
+        for (name, address, reason) in [
+            ("m3", "2", "no member called m3"),
+            ("m2", "3", "was announced at 2"),
+        ] {
+            let stranger = PeerNode {
+                name: name.into(),
+                address: address.into(),
+                instance: 30,
+            };
+            let error = join(stranger).await.unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+        assert_eq!(join(node(2)).await.unwrap().id, 2);
+    });
+}
+
+#[test]
+fn a_member_with_an_empty_data_path_gets_an_id_that_was_never_used() {
+    run_in_real_time(async {
+        let member = Member::start_as_leader().await;
+        member.add_learner(node(2)).await;
+        let removal = Proposal {
+            batches: Vec::new(),
+            leader_events: vec![Event::RemoveMember { member: 5 }],
+        };
+        member.node.raft.client_write(removal.into()).await.unwrap();
+        let wiped = PeerNode {
+            instance: 21,
+            ..node(2)
+        };
+        let joined = member.node.membership.admit_learner(wiped).await;
+        assert_eq!(joined.unwrap().id, 6);
     });
 }
