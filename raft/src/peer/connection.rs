@@ -429,3 +429,6 @@ pub(crate) async fn dial_as_guest(
     let class = ConnectionClass::Small;
     dial(connector, me, record, None, address, class, TcpMss::Default).await
 }
+
+#[cfg(test)]
+mod tests;

@@ -263,6 +263,32 @@ fn an_invalid_secret_file_is_refused_without_quoting_it() {
     }
 }
 
+#[test]
+fn a_secret_has_at_least_32_characters_and_all_of_them_count() {
+    ClusterSecret::parse(&"s".repeat(31)).unwrap_err();
+    ClusterSecret::parse(&"s".repeat(32)).unwrap();
+    let [one, other] = ["a", "A"].map(|last| "s".repeat(100) + last);
+    assert!(!reaches(&[&one], &[&other]));
+}
+
+#[test]
+fn a_record_is_valid_only_with_both_nonces_and_in_one_direction() {
+    let end = |side, client, server| {
+        let session =
+            secret(&[OLD_SECRET]).client_session(&[client; TOKEN_BYTES], &[server; TOKEN_BYTES]);
+        session.into_authenticator(side)
+    };
+    let tag = end(Side::Client, 1, 2).sign_next(b"vote");
+    assert!(end(Side::Server, 1, 2).verify_next(b"vote", &tag));
+    for (side, client, server) in [
+        (Side::Client, 1, 2),
+        (Side::Server, 3, 2),
+        (Side::Server, 1, 3),
+    ] {
+        assert!(!end(side, client, server).verify_next(b"vote", &tag));
+    }
+}
+
 mod proof {
     //! Tests authentication between ends with the same secret, different secrets, and no secret.
 
@@ -372,5 +398,28 @@ mod proof {
         tokio::spawn(async move { tokio::io::copy(&mut received, &mut sent).await });
         let refused = authenticate_as_client(client, &secret("a")).await;
         assert!(matches!(refused, Err(AuthError::SecretMismatch)));
+    }
+
+    /// With a repeated nonce, a recording of the other end would be accepted again.
+    #[tokio::test]
+    async fn each_end_chooses_a_new_nonce_for_every_connection() {
+        let mut nonces = std::collections::BTreeSet::new();
+        for side in [Side::Client, Side::Client, Side::Server, Side::Server] {
+            let (ours, mut theirs) = duplex(1000);
+            send_bytes(&mut theirs, AUTH_MARKER, &[7; TOKEN_BYTES])
+                .await
+                .unwrap();
+            theirs.shutdown().await.unwrap();
+            let outcome = match side {
+                Side::Client => authenticate_as_client(ours, &secret("a")).await,
+                Side::Server => authenticate_as_server(ours, &secret("a")).await,
+            };
+            assert!(outcome.is_err());
+            receive_prelude(&mut theirs).await.unwrap();
+            assert!(
+                nonces.insert(receive(&mut theirs).await.unwrap()),
+                "{side:?}"
+            );
+        }
     }
 }

@@ -525,3 +525,28 @@ async fn a_request_is_not_sent_to_a_release_that_does_not_know_it() {
     }
     assert_eq!(client.contacts().get(2).unwrap().total_failures, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn unknown_clients_do_not_evict_an_authenticated_connection() {
+    let fixture = Fixture::new();
+    let secret = crate::peer::auth::ClusterSecret::parse(&"s".repeat(64)).unwrap();
+    let security = Security {
+        transport: None,
+        secret: Some(tokio::sync::watch::channel(secret).1),
+    };
+    let (ours, theirs) = duplex(1000);
+    let slot = fixture.limiter.acquire(REMOTE.ip());
+    let mut served = std::pin::pin!(fixture.server.serve_socket(
+        Box::new(theirs),
+        &security,
+        slot,
+        REMOTE
+    ));
+    let _stream = tokio::select! {
+        biased;
+        ended = &mut served => panic!("{ended:?}"),
+        stream = security.connect(Box::new(ours), "2") => stream.unwrap(),
+    };
+    let _idle: Vec<_> = (0..=MAX_GUESTS).map(|_| fixture.connect()).collect();
+    assert!(is_pending(served));
+}
