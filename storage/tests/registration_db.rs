@@ -931,3 +931,48 @@ fn a_member_is_notified_of_changes_that_concern_it() {
     };
     assert_eq!(fixture.steps(&empty, Some(2))[0].notifications, [applied]);
 }
+
+#[test]
+fn a_vacant_attachment_counts_as_absent_until_the_nsqd_attaches_again() {
+    let mut fixture = Fixture::new();
+    fixture.register(&[1, 2], "h1", ORDERS);
+    let is_absent = |fixture: &Fixture| {
+        let topics = fixture.db.absent_topics_after(&producer("h1"), None, 9);
+        assert_eq!(fixture.db.has_absent_attachments(), topics.is_some());
+        topics.is_some()
+    };
+    assert!(!is_absent(&fixture));
+    fixture.apply_accepted(1, vacate("h1", fixture.now));
+    assert!(is_absent(&fixture));
+    fixture.attach(1, "h1");
+    assert!(!is_absent(&fixture));
+}
+
+#[test]
+fn the_claims_of_a_vacant_attachment_stay_only_while_a_present_one_has_them() {
+    let mut fixture = Fixture::new();
+    fixture.register(&[1, 2], "h1", BILLING);
+    fixture.apply_accepted(1, vacate("h1", fixture.now));
+    fixture.expire_all();
+    assert!(fixture.is_recorded(1, BILLING));
+
+    fixture.release(2, "h1", BILLING);
+    fixture.expire_all();
+    assert!(!fixture.is_recorded(1, BILLING));
+    assert_eq!(fixture.producers("orders").unwrap(), ["h1"]);
+
+    fixture.detach(2, "h1");
+    fixture.expire_all();
+    assert!(fixture.producers("orders").unwrap().is_empty());
+}
+
+#[test]
+fn an_nsqd_with_only_a_vacant_attachment_is_listed_last() {
+    let mut fixture = Fixture::new();
+    for host in ["h1", "h2"] {
+        fixture.register(&[1], host, ORDERS);
+    }
+    assert_eq!(fixture.producers("orders").unwrap(), ["h1", "h2"]);
+    fixture.apply_accepted(1, vacate("h1", fixture.now));
+    assert_eq!(fixture.producers("orders").unwrap(), ["h2", "h1"]);
+}
