@@ -303,4 +303,46 @@ mod tests {
         file.save(&bytes).unwrap();
         assert_eq!(HardStateFile::load(dir.path()).unwrap().unwrap().get(), old);
     }
+
+    #[test]
+    fn a_vote_for_another_candidate_of_the_same_term_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let hard_state = HardStateFile::create(dir.path()).unwrap();
+        for node_id in [1, 2] {
+            let vote = StoredVote { node_id, ..vote(3) };
+            hard_state.set_vote(vote).unwrap();
+            assert_eq!(
+                HardStateFile::read(dir.path()).unwrap().unwrap().vote,
+                Some(vote)
+            );
+        }
+    }
+
+    #[test]
+    fn removing_only_the_last_durable_entry_lowers_the_durable_index() {
+        let dir = tempfile::tempdir().unwrap();
+        let hard_state = HardStateFile::create(dir.path()).unwrap();
+        hard_state.raise_durable_index(Some(9)).unwrap();
+        hard_state.lower_durable_index(9).unwrap();
+        assert_eq!(hard_state.get().durable_index, Some(8));
+    }
+
+    #[test]
+    fn a_lost_file_is_restored_with_its_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        let hard_state = HardStateFile::create(dir.path()).unwrap();
+        hard_state.set_vote(vote(3)).unwrap();
+        hard_state.raise_durable_index(Some(9)).unwrap();
+        std::fs::remove_file(dir.path().join(FILE_NAME)).unwrap();
+        hard_state.restore_if_lost(|_| ()).unwrap();
+        assert_eq!(
+            HardStateFile::read(dir.path()).unwrap(),
+            Some(hard_state.get())
+        );
+        hard_state.set_vote(vote(4)).unwrap();
+        assert_eq!(
+            HardStateFile::read(dir.path()).unwrap(),
+            Some(hard_state.get())
+        );
+    }
 }

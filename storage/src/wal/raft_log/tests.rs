@@ -443,3 +443,114 @@ fn a_log_that_is_shutting_down_refuses_appends() {
     log.append(vec![(0, vec![1])], drop).unwrap_err();
     assert_eq!(log.last_index(), None);
 }
+
+/// Has no sync thread: the test runs the jobs of the log. Time stands still, so the hard state is never due.
+struct ManualDisk {
+    now: Instant,
+    worker: parking_lot::Mutex<Option<SyncWorker>>,
+}
+
+impl SyncClock for ManualDisk {
+    fn now(&self) -> Instant {
+        self.now
+    }
+}
+
+impl Disk for ManualDisk {
+    fn start_worker(&self, worker: SyncWorker) -> IoResult<JoinWorker> {
+        *self.worker.lock() = Some(worker);
+        Ok(Box::new(|| Ok(Ok(()))))
+    }
+}
+
+/// Opens a store, and returns a function that runs the jobs that are due.
+fn open_without_thread() -> (TempDir, Store, impl FnMut()) {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(ManualDisk {
+        now: Instant::now(),
+        worker: None.into(),
+    });
+    let store = Store::open_checked(dir.path(), disk.clone(), |_| Ok(None), |_| Ok(())).unwrap();
+    let mut worker = disk.worker.lock().take().unwrap();
+    let run_jobs = move || {
+        while let Some(job) = worker.take_job() {
+            worker.run(job);
+        }
+    };
+    (dir, store, run_jobs)
+}
+
+/// Writes an entry, and begins a new segment after it.
+fn fill_segment(log: &RaftLog, index: u64, run_jobs: &mut impl FnMut()) {
+    log.append(vec![(index, vec![1; 100])], drop).unwrap();
+    run_jobs();
+    log.shared
+        .writer
+        .lock()
+        .rotate_segment(&log.shared)
+        .unwrap();
+}
+
+#[test]
+fn every_purge_is_synced_before_its_segments_are_removed() {
+    let (_dir, store, mut run_jobs) = open_without_thread();
+    let log = store.log();
+    for index in 0..2 {
+        fill_segment(&log, index, &mut run_jobs);
+    }
+    for index in 0..2 {
+        log.purge(index, b"").unwrap();
+        run_jobs();
+        assert_eq!(log.shared.segments.number_range(), (index + 2, 3));
+        let active = &log.shared.writer.lock().active;
+        assert_eq!(active.synced_offset, active.end);
+    }
+}
+
+#[test]
+fn a_purge_that_cannot_be_synced_removes_no_segment() {
+    let (_dir, store, mut run_jobs) = open_without_thread();
+    let log = store.log();
+    fill_segment(&log, 0, &mut run_jobs);
+    break_sync(&log);
+    log.purge(0, b"").unwrap();
+    run_jobs();
+    assert!(log.shared.segments.path(1).exists());
+}
+
+#[test]
+fn a_purge_beyond_the_log_is_not_durable_before_a_sync() {
+    let (_dir, store, mut run_jobs) = open_without_thread();
+    let log = store.log();
+    log.purge(7, b"").unwrap();
+    run_jobs();
+    assert_eq!(log.shared.writer.lock().durable_index(), None);
+}
+
+#[test]
+fn no_truncation_is_written_while_the_hard_state_promises_its_entries() {
+    let (dir, store, mut run_jobs) = open_without_thread();
+    let log = store.log();
+    log.append(vec![(0, vec![1]), (1, vec![1])], drop).unwrap();
+    run_jobs();
+    log.shared.hard_state.raise_durable_index(Some(1)).unwrap();
+    log.shared.hard_state.set_failing(true);
+    log.truncate(1).unwrap();
+    run_jobs();
+    assert!(log.write_failure().is_some());
+    assert_eq!(open_after_kill(dir.path()).1.last_index(), Some(1));
+}
+
+#[test]
+fn a_scrub_finds_damage_in_an_older_segment_also_after_its_last_record() {
+    for offset in [80, 50_000] {
+        let (_dir, store, mut run_jobs) = open_without_thread();
+        let log = store.log();
+        fill_segment(&log, 0, &mut run_jobs);
+        // A scrub of all the preallocated zeros would be slow.
+        log.shared.segments.all()[0].1.set_len(60_000).unwrap();
+        assert_eq!(scrub(&log), None);
+        overwrite(&log, 1, offset, &[3]);
+        assert_eq!(scrub(&log).unwrap().purge_up_to, Some(0), "byte {offset}");
+    }
+}
