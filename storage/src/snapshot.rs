@@ -520,4 +520,69 @@ mod tests {
             assert_eq!(found, expected);
         }
     }
+
+    fn empty_files() -> (tempfile::TempDir, SnapshotFiles) {
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
+        files.prepare().unwrap();
+        (dir, files)
+    }
+
+    fn write_empty(files: &SnapshotFiles, index: u64) -> Result<u64> {
+        files.write(index, 0, b"mark", |_| Ok(()))
+    }
+
+    #[test]
+    fn the_two_newest_files_are_kept() {
+        let (_dir, files) = empty_files();
+        assert!(!files.covers(0));
+        for (index, second_newest) in [(5, None), (9, Some(5)), (12, Some(9))] {
+            write_empty(&files, index).unwrap();
+            assert_eq!(files.second_newest(), second_newest);
+            assert!(files.covers(index) && !files.covers(index + 1));
+        }
+        // A snapshot that was begun before a newer one was installed.
+        write_empty(&files, 7).unwrap();
+        let listed = SnapshotFiles::list(&files.0.gate).unwrap();
+        assert_eq!([files.newest_first(), listed.newest_first()], [[12, 9]; 2]);
+    }
+
+    #[test]
+    fn a_failed_write_leaves_the_files_as_they_were() {
+        let (_dir, files) = empty_files();
+        for index in [5, 9] {
+            write_empty(&files, index).unwrap();
+        }
+        let fail = files.write(12, 0, b"mark", |_| Err(Error::invariant("it fails")));
+        fail.unwrap_err();
+        assert_eq!(files.newest_first(), [9, 5]);
+        assert_eq!(list_file_names(&files.0.dir).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn no_file_is_written_or_installed_after_the_gate_has_closed() {
+        let (_dir, files) = empty_files();
+        let mut received = files.create_receive_file().unwrap();
+        files.0.gate.close("a sync has failed");
+        write_empty(&files, 5).unwrap_err();
+        files.install_received(&mut received, 5).unwrap_err();
+        files.create_receive_file().unwrap_err();
+        assert_eq!(files.newest(), None);
+    }
+
+    #[test]
+    fn a_file_that_was_set_aside_covers_nothing_even_after_a_restart() {
+        let (_dir, files) = empty_files();
+        let length = write_empty(&files, 5).unwrap();
+        assert!(files.find_lost().is_empty());
+        let file = File::options().write(true).open(files.path(5)).unwrap();
+        file.set_len(length - 1).unwrap();
+        assert_eq!(files.find_lost(), [5]);
+
+        files.set_aside(5);
+        assert!(!files.covers(5) && files.needs_replacement());
+        assert!(SnapshotFiles::list(&files.0.gate).unwrap().all_damaged());
+        write_empty(&files, 9).unwrap();
+        assert!(!files.needs_replacement() && !files.all_damaged());
+    }
 }

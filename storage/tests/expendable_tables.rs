@@ -222,3 +222,55 @@ fn tables_of_an_earlier_format_are_replaced() {
     );
     assert!(!path.join("sled.damaged").exists());
 }
+
+/// A store with entries 0 to 5, and snapshots of entries 1 and 3. Its tables end at entry 3.
+fn small_store(path: &Path) -> (Store, RegistryDriver) {
+    let (store, mut driver) = (Store::open(path).unwrap(), RegistryDriver::default());
+    append(&store.log(), (0..6).map(|index| entry(index, 10)).collect());
+    for _ in 0..2 {
+        driver.apply(&store.checkpoint(), vec![attach()]);
+        driver.apply(&store.checkpoint(), vec![attach()]);
+        driver.snapshot(&store);
+    }
+    (store, driver)
+}
+
+#[test]
+fn a_snapshot_replaces_damaged_tables_only_if_it_reaches_the_log() {
+    for (purged, is_usable) in [(1, true), (2, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = small_store(dir.path());
+        store.log().purge(purged, b"").unwrap();
+        store.close().unwrap();
+        flip_bit(&snapshot_path(dir.path(), 4));
+        fs::write(dir.path().join("sled/db"), b"").unwrap();
+
+        let store = Store::open(dir.path()).unwrap();
+        assert_eq!(load(&store).is_ok(), is_usable, "purged up to {purged}");
+        if is_usable {
+            assert_eq!(store.snapshots().newest_first(), [1]);
+        }
+    }
+}
+
+#[test]
+fn tables_that_end_before_the_purge_point_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = small_store(dir.path());
+    store.log().purge(4, b"").unwrap();
+    let error = load(&store).unwrap_err().to_string();
+    assert!(error.contains("it ends at entry 3"), "{error}");
+}
+
+/// openraft then purges the log up to the tables.
+#[test]
+fn tables_that_are_ahead_of_the_log_get_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, mut driver) = small_store(dir.path());
+    for _ in 0..3 {
+        driver.apply(&store.checkpoint(), vec![attach()]);
+    }
+    driver.write(&store.checkpoint());
+    load(&store).unwrap();
+    assert_eq!(store.snapshots().newest(), Some(6));
+}
