@@ -394,4 +394,12 @@ mod tests {
         let mixed = encode_backup(&other, &db);
         assert!(error_message(load(&mixed)).contains("does not match its header"));
     }
+
+    #[test]
+    fn extra_bytes_fail_the_verification_too() {
+        let (_, mut bytes) = backup();
+        bytes.push(0);
+        let verified = BackupReader::open(&bytes[..], path()).unwrap().verify();
+        assert!(error_message(verified).contains("extra bytes follow"));
+    }
 }

@@ -332,4 +332,20 @@ mod tests {
             check_foreign(path);
         }
     }
+
+    #[test]
+    fn every_record_of_the_member_is_set_aside_except_its_paused_topics() {
+        for (name, is_moved) in [
+            (BOOT_HISTORY_FILE, true),
+            (KNOWN_PEERS_FILE, true),
+            (UNCOMMITTED_DISCONNECTS_FILE, true),
+            (PAUSED_TOPICS_FILE, false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join(name), "").unwrap();
+            assert_eq!(list_existing(dir.path()).unwrap().contains(&name), is_moved);
+            let aside = crate::data_dir::set_aside(dir.path()).unwrap();
+            assert_eq!(aside.join(name).exists(), is_moved, "{name}");
+        }
+    }
 }

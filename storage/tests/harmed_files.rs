@@ -6,7 +6,7 @@ use std::path::Path;
 use raftlookupd_storage::Error;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::encoding::encode;
-use raftlookupd_storage::own_files::IDENTITY_FILE;
+use raftlookupd_storage::own_files::{BOOT_HISTORY_FILE, IDENTITY_FILE, KNOWN_PEERS_FILE};
 use raftlookupd_storage::record_file::RecordFile;
 
 use crate::support::{append, entry, segment_path};
@@ -160,4 +160,29 @@ fn an_unreadable_record_hides_no_other_harm() {
     fs::remove_file(segment_path(path, 2)).unwrap();
     append(&store.log(), vec![entry(2, 10)]);
     assert_eq!(store.log().write_failure(), None);
+}
+
+#[test]
+fn every_record_is_restored_with_its_last_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let records = [IDENTITY_FILE, BOOT_HISTORY_FILE, KNOWN_PEERS_FILE]
+        .map(|name| RecordFile::new(dir.path().join(name)));
+    // The instance at the start of an identity never changes.
+    let identity = |incarnation| [vec![7; 18], vec![incarnation]].concat();
+    let values = |version| [identity(version), b"boots".to_vec(), vec![version]];
+    for version in [1, 2] {
+        for (record, value) in records.iter().zip(values(version)) {
+            record.save(&value).unwrap();
+        }
+        store.log().check_files().unwrap();
+    }
+    for record in &records {
+        record.remove().unwrap();
+    }
+    store.log().check_files().unwrap();
+    assert_eq!(
+        records.map(|record| record.load().unwrap()),
+        values(2).map(Some)
+    );
 }

@@ -339,4 +339,33 @@ mod tests {
         std::fs::write(dir.path().join("blobs/1"), [0; 5]).unwrap();
         assert_eq!(dir_size(dir.path()).unwrap(), 15);
     }
+
+    /// Backups are written this way.
+    #[test]
+    fn only_the_owner_can_read_an_atomic_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.backup");
+        AtomicFile::create(&path).unwrap().commit().unwrap();
+        assert_eq!(std::fs::metadata(path).unwrap().mode() & 0o077, 0);
+    }
+
+    #[test]
+    fn the_remains_of_a_longer_attempt_do_not_reach_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        std::fs::write(dir.path().join(format!("a{TEMP_SUFFIX}")), "interrupted").unwrap();
+        let mut file = AtomicFile::create(&path).unwrap();
+        file.write_all(b"new").unwrap();
+        file.commit().unwrap();
+        assert_eq!(std::fs::read(path).unwrap(), b"new");
+    }
+
+    #[test]
+    fn a_file_that_cannot_get_its_name_is_an_error_on_any_file_system() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.backup");
+        let file = AtomicFile::create(&path).unwrap();
+        std::fs::create_dir(path).unwrap();
+        file.commit_on_any_file_system().unwrap_err();
+    }
 }

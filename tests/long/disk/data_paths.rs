@@ -3,12 +3,15 @@
 
 mod forks;
 
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
 use crate::support::cluster::Cluster;
 use crate::support::wait_until;
 use raftlookupd_storage::data_dir::Store;
+use raftlookupd_storage::own_files::{IDENTITY_FILE, chown_to_dir_owner};
 use raftlookupd_storage::wal::StoredVote;
+use raftlookupd_test_kit::skip::skip;
 
 const COPY_MESSAGE: &str = "copy of the other's data path";
 
@@ -176,4 +179,20 @@ fn an_initial_cluster_that_differs_from_the_membership_is_reported() {
         member.wait_for_log("--initial-cluster differs from the recorded members");
         member.wait_for_log("lists a member of another cluster");
     }
+}
+
+/// The service's user could otherwise make a command of root hand over any file.
+#[test]
+fn a_symbolic_link_does_not_give_its_target_to_the_owner_of_the_data_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = tempfile::NamedTempFile::new().unwrap();
+    let link = dir.path().join(IDENTITY_FILE);
+    symlink(target.path(), &link).unwrap();
+    if lchown(dir.path(), Some(1234), None).is_err() {
+        skip("run as root, to change the owner of a file");
+        return;
+    }
+    chown_to_dir_owner(dir.path());
+    assert_eq!(link.symlink_metadata().unwrap().uid(), 1234);
+    assert_ne!(target.path().metadata().unwrap().uid(), 1234);
 }
