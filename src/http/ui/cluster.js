@@ -173,7 +173,7 @@ export function cluster(state) {
     gapBanner(state),
     incompleteBanner(state),
     h("div", {}, status.repair_warnings?.map((warning) => banner("warning", h("strong", {}, "Warning: "), withCode(warning)))),
-    h("div", {}, isAllClear && banner("good", `Healthy: all members are up to date.${members.length === 1 ? " A single member is not replicated." : ""}`)),
+    h("div", {}, isAllClear && banner("good", `All members are up to date.${members.length === 1 ? " A single member is not replicated." : ""}`)),
     h("dl", { class: "stats" },
       field("Leader", members.find((member) => member.leader)?.name ?? "none", !health.quorum && "critical"),
       field("Members up", healthError ? "unknown" : `${members.length - unreachable} of ${members.length}`, unreachable > 0 && severity),

@@ -23,11 +23,7 @@ fn the_ui_follows_the_cluster() {
 
     let page = format!("http://127.0.0.1:{}/ui", cluster.members[here].http_port);
     browser.open(&page);
-    browser.wait_for_texts(&[
-        "Healthy: all members are up to date",
-        "3 of 3",
-        "repairs are off",
-    ]);
+    browser.wait_for_texts(&["All members are up to date", "3 of 3", "repairs are off"]);
     browser.evaluate("document.querySelector('nav a[href=\"#/topics\"]').click()");
     browser.wait_for_texts(&["orders", "h1:4150", "1 topic"]);
     browser
@@ -404,7 +400,12 @@ fn the_first_page_leads_to_incomplete_channels_and_only_a_gap_changes_the_badge(
     second.register_with_retry("mails", "");
 
     browser.open(&ui_url(&member, "#/"));
-    browser.wait_for_texts(&["1 topic has incomplete channels."]);
+    browser.wait_for_texts(&[
+        "1 topic has incomplete channels.",
+        "All members are up to date",
+    ]);
+    let says_healthy = "/healthy/i.test(document.querySelector('main').innerText)";
+    assert_eq!(browser.evaluate(says_healthy), false);
     wait_for_badge(&mut browser, "badge good");
     browser.evaluate("document.querySelector('.banner a').click()");
     wait_for_rows(&mut browser, "topics", 1, &["orders"]);
