@@ -17,8 +17,8 @@ export function incompleteBanner({ channelsByTopic, channelsError }) {
   const topics = [...channelsByTopic?.values() ?? []].filter((channels) => channels.some(isIncomplete)).length;
   return h("div", {},
     topics > 0 && banner("warning",
-      h("strong", {}, link(INCOMPLETE_TOPICS_ROUTE, `${count(topics, "topic has", "topics have")} incomplete channels.`)),
-      " Such a channel misses the messages of the nsqds that lack it."),
+      h("strong", {}, link(INCOMPLETE_TOPICS_ROUTE, `${count(topics, "topic has", "topics have")} missing channels.`)),
+      " A channel gets no messages from the nsqds on which it is missing."),
     channelsError && muted(`The channels cannot be loaded (${channelsError}), so what this page says about them may be out of date.`));
 }
 
@@ -54,7 +54,7 @@ function declarationLookup({ pins, topicName }) {
 }
 
 const coverageErrorNote = ({ coverageError }) => h("div", {},
-  coverageError && muted(`The coverage cannot be loaded (${coverageError}), so it may be missing or out of date.`));
+  coverageError && muted(`The coverage cannot be loaded (${coverageError}), so what this page says about it may be out of date.`));
 
 /** The channels of the current topic, the incomplete ones first. */
 export function channelTable(channels, state) {
@@ -70,7 +70,7 @@ export function channelTable(channels, state) {
       sortBy: "Coverage",
       searchText: ({ name }) => name,
       minItemsForFilter: MIN_ROWS_FOR_FILTER,
-      states: { incomplete: isIncomplete },
+      states: { missing: isIncomplete },
       columns: [
         { label: "Channel", cell: ({ name }) => name, sortKey: ({ name }) => name },
         { label: "Coverage", cell: coverageTag, sortKey: (entry) => (isIncomplete(entry) ? -entry.missing : 0) },
@@ -100,12 +100,12 @@ export function channel(state) {
       "Unless that is intended, create the channel there:",
       createCommand({ topic: topicName, channel: channelName }))),
     h("dl", { class: "details" }, field("Coverage", coverageTag(entry)), field("Declaration", declarationLookup(state)(entry))),
-    h("h2", {}, "nsqds that lack the channel"),
+    h("h2", {}, "nsqds on which the channel is missing"),
     table(entry.missing_on.map(withoutBrackets), {
       id: "missing",
-      caption: "nsqds that have the topic, but lack the channel",
+      caption: "nsqds that have the topic, but not the channel",
       noun: "nsqd",
-      empty: "No connected nsqd lacks this channel.",
+      empty: "This channel is not missing on any connected nsqd.",
       sortBy: "nsqd",
       searchText: (nsqdAddress) => nsqdAddress,
       minItemsForFilter: MIN_ROWS_FOR_FILTER,

@@ -22,7 +22,7 @@ export function idle(state) {
     { label: "Channel", cell: ({ channel }) => channel ?? "–", sortKey: ({ channel }) => channel ?? "" },
   ];
   const exemption = ({ set }) => (set ? `declared by ${set}` : "pinned");
-  const reason = (pin) => [exemption(pin), isMissing(pin) && [" ", tag("warning", "missing")]];
+  const reason = (pin) => [exemption(pin), isMissing(pin) && [" ", tag("warning", "deleted")]];
   const retention = idleNames.retention_ms === null
     ? "They are kept indefinitely."
     : `They are removed after ${duration(idleNames.retention_ms)}.`;

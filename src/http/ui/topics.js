@@ -53,8 +53,12 @@ export function topics(state) {
   const pendingCount = ({ name, nsqds }) => nsqds.filter((node) => isPendingAt(node, name)).length;
   const channelsOf = (name) => channelsByTopic?.get(name) ?? [];
   const channelNamesOf = (name) => channelsOf(name).map((channel) => channel.name);
-  const incompleteCount = ({ name }) => channelsOf(name).filter(isIncomplete).length;
-  const topicsWithGaps = new Set(gaps.map((gap) => gap.topic));
+  const gapCounts = new Map();
+  for (const { topic: name } of gaps) {
+    gapCounts.set(name, (gapCounts.get(name) ?? 0) + 1);
+  }
+  // The gaps are among the channels, but are known even if the channels have not loaded.
+  const incompleteCount = ({ name }) => Math.max(channelsOf(name).filter(isIncomplete).length, gapCounts.get(name) ?? 0);
   // Only the member decides what is idle, so that this view agrees with the view of the idle names.
   const idleTopics = new Set(idleNames?.idle.filter(({ channel }) => channel === null).map((entry) => entry.topic));
   const isIdle = ({ name }) => idleTopics.has(name);
@@ -66,8 +70,7 @@ export function topics(state) {
   const stateTags = (entry) => [
     entry.nsqds.length > 0 ? tag("good", "in use") : tag("neutral", isIdle(entry) ? "idle" : "no nsqds"),
     pendingCount(entry) > 0 && [" ", tag("warning", `${number(pendingCount(entry))} pending`)],
-    incompleteCount(entry) > 0 && [" ", tag("warning", count(incompleteCount(entry), "incomplete channel"))],
-    topicsWithGaps.has(entry.name) && [" ", tag("warning", "gap")],
+    incompleteCount(entry) > 0 && [" ", tag("warning", count(incompleteCount(entry), "missing channel"))],
     exemptionTags(exemptionsOf(entry.name)),
   ];
   const registeredBy = ({ name, nsqds, tombstones }) => {
@@ -93,11 +96,11 @@ export function topics(state) {
       sortBy: "Topic",
       searchText: ({ name }) => `${name}\n${channelNamesOf(name).join("\n")}`,
       filterLabel: "Filter topics and channels",
-      initialState: state.showsIncomplete ? "with incomplete channels" : "all",
+      initialState: state.showsIncomplete ? "with missing channels" : "all",
       states: {
         idle: isIdle,
         "without nsqds": ({ nsqds }) => Boolean(nodes) && nsqds.length === 0,
-        "with incomplete channels": (entry) => incompleteCount(entry) > 0,
+        "with missing channels": (entry) => incompleteCount(entry) > 0,
         "pinned or declared": ({ name }) => exemptionsOf(name).length > 0,
         "with pending nsqds": (entry) => pendingCount(entry) > 0,
         "with tombstones": ({ tombstones }) => tombstones > 0,
@@ -143,7 +146,7 @@ export function topic(state) {
       field("Listed nsqds", number(lookup.producers.length)),
       field("Hidden nsqds", explanation ? number(hidden) : "…", hidden > 0 && "warning"),
       field("Channels", number(channels.length)),
-      field("Incomplete channels", state.coverage ? number(incomplete) : "…", incomplete > 0 && "warning")),
+      field("Missing channels", state.coverage ? number(incomplete) : "…", incomplete > 0 && "warning")),
     h("h2", {}, "Channels"),
     channelTable(channels, state),
     h("h2", {}, "nsqds"),

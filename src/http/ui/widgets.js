@@ -86,7 +86,7 @@ export function gapBanner({ gaps = [], topicName }) {
     andMore(gap.nsqds, gap.examples.length), createCommand(gap));
   return h("div", {}, shown.length > 0 && banner("warning",
     h("strong", {}, "Declared channels can miss messages. "),
-    withCode("Create each with its command. If a gap returns, run `raftlookupd doctor`."),
+    withCode("Create each with its command. If it goes missing again, run `raftlookupd doctor`."),
     h("ul", {}, shown.slice(0, MAX_MISSING_NAMES).map(describe),
       shown.length > MAX_MISSING_NAMES && h("li", {}, andMore(shown.length, MAX_MISSING_NAMES)))));
 }
@@ -95,5 +95,5 @@ export function gapBanner({ gaps = [], topicName }) {
 export function gapTag(gaps, nsqdAddress) {
   const isThisNsqd = (example) => withoutBrackets(example) === nsqdAddress;
   const own = gaps.filter((gap) => gap.examples.some(isThisNsqd));
-  return own.length > 0 && [" ", tag("warning", `lacks ${own.length === 1 ? own[0].channel : count(own.length, "channel")}`)];
+  return own.length > 0 && [" ", tag("warning", `${own.length === 1 ? own[0].channel : count(own.length, "channel")} missing`)];
 }

@@ -154,7 +154,7 @@ fn the_ui_shows_who_changed_what() {
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
     member.post_ok("/topic/delete?topic=orders");
     let missing = "Declared, but deleted: channel billing of orders (set shop)";
-    browser.wait_for_texts(&[missing, "declared by shop missing"]);
+    browser.wait_for_texts(&[missing, "declared by shop deleted"]);
     browser.evaluate("location.hash = '#/topics/orders'");
     browser.wait_for_texts(&[missing, "This topic does not exist"]);
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
@@ -343,12 +343,12 @@ fn the_ui_shows_which_channels_get_all_messages() {
     browser.open(&ui_url(&member, "#/topics"));
     let topics = [
         "mails | in use",
-        "orders | in use 2 incomplete channels(!) channel pinned declared",
+        "orders | in use 2 missing channels(!) channel pinned declared",
         "unused | no nsqds declared",
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
     browser.evaluate(
-        "const state = document.querySelector('[name=state]'); state.value = 'with incomplete channels'; \
+        "const state = document.querySelector('[name=state]'); state.value = 'with missing channels'; \
          state.dispatchEvent(new Event('input', { bubbles: true }))",
     );
     wait_for_rows(&mut browser, "topics", 1, &["orders"]);
@@ -364,7 +364,7 @@ fn the_ui_shows_which_channels_get_all_messages() {
         "tail#ephemeral | on 1 of 14 nsqds | not declared | 13 nsqds",
     ];
     wait_for_rows(&mut browser, "channels", 4, &channels);
-    browser.wait_for_texts(&["Incomplete channels\n2"]);
+    browser.wait_for_texts(&["Missing channels\n2"]);
 
     browser.evaluate("document.querySelector('a[href$=\"/fraud\"]').click()");
     let addresses = Vec::from_iter(hosts.iter().map(|host| format!("{host}:4150")));
@@ -378,7 +378,7 @@ fn the_ui_shows_which_channels_get_all_messages() {
     for nsqd in &mut lacking {
         nsqd.register_with_retry("orders", "fraud");
     }
-    browser.wait_for_texts(&["Incomplete channels\n1"]);
+    browser.wait_for_texts(&["Missing channels\n1"]);
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
 
@@ -401,7 +401,7 @@ fn the_first_page_leads_to_incomplete_channels_and_only_a_gap_changes_the_badge(
 
     browser.open(&ui_url(&member, "#/"));
     browser.wait_for_texts(&[
-        "1 topic has incomplete channels.",
+        "1 topic has missing channels.",
         "All members are up to date",
     ]);
     let says_healthy = "/healthy/i.test(document.querySelector('main').innerText)";
@@ -409,7 +409,7 @@ fn the_first_page_leads_to_incomplete_channels_and_only_a_gap_changes_the_badge(
     wait_for_badge(&mut browser, "badge good");
     browser.evaluate("document.querySelector('.banner a').click()");
     wait_for_rows(&mut browser, "topics", 1, &["orders"]);
-    browser.wait_for_texts(&["1 topic has incomplete channels.", "1 of 2 topics"]);
+    browser.wait_for_texts(&["1 topic has missing channels.", "1 of 2 topics"]);
 
     browser.evaluate("location.hash = '#/events'");
     member.post_with_retry("/declare?set=shop&topic=orders&channel=fraud");
@@ -435,7 +435,7 @@ fn idle_means_the_same_in_all_views() {
     browser.open(&ui_url(&member, "#/topics"));
     let topics = [
         "audit | no nsqds declared",
-        "orders | in use 1 incomplete channel(!)",
+        "orders | in use 1 missing channel(!)",
         "reports | idle",
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
