@@ -62,6 +62,7 @@ export function topics(state) {
   // Only the member decides what is idle, so that this view agrees with the view of the idle names.
   const idleTopics = new Set(idleNames?.idle.filter(({ channel }) => channel === null).map((entry) => entry.topic));
   const isIdle = ({ name }) => idleTopics.has(name);
+  const isTroubled = (entry) => incompleteCount(entry) > 0 || pendingCount(entry) > 0;
   const nameAndMatches = ({ name }, query) => {
     const matches = query ? channelNamesOf(name).filter((channel) => channel.toLowerCase().includes(query)) : [];
     const shown = matches.slice(0, MAX_CHANNELS_PER_ROW);
@@ -93,7 +94,7 @@ export function topics(state) {
       caption: "Topics",
       noun: "topic",
       empty: "No topics are registered.",
-      sortBy: "Topic",
+      sortBy: "State",
       searchText: ({ name }) => `${name}\n${channelNamesOf(name).join("\n")}`,
       filterLabel: "Filter topics and channels",
       initialState: state.showsIncomplete ? "with missing channels" : "all",
@@ -107,7 +108,8 @@ export function topics(state) {
       },
       columns: [
         { label: "Topic", cell: nameAndMatches, sortKey: ({ name }) => name },
-        { label: "State", cell: (entry) => (nodes ? stateTags(entry) : "…") },
+        // Troubled topics come first. Each group keeps the order of the names.
+        { label: "State", cell: (entry) => (nodes ? stateTags(entry) : "…"), sortKey: (entry) => (isTroubled(entry) ? 0 : 1) },
         {
           label: "Channels",
           numeric: true,

@@ -342,8 +342,8 @@ fn the_ui_shows_which_channels_get_all_messages() {
 
     browser.open(&ui_url(&member, "#/topics"));
     let topics = [
-        "mails | in use",
         "orders | in use 2 missing channels(!) channel pinned declared",
+        "mails | in use",
         "unused | no nsqds declared",
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
@@ -434,8 +434,8 @@ fn idle_means_the_same_in_all_views() {
 
     browser.open(&ui_url(&member, "#/topics"));
     let topics = [
-        "audit | no nsqds declared",
         "orders | in use 1 missing channel(!)",
+        "audit | no nsqds declared",
         "reports | idle",
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
