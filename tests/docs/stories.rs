@@ -65,6 +65,7 @@ stories! {
     backup "docs/backup.md"
     installation "docs/installation.md"
     kubernetes "docs/kubernetes.md"
+    kubernetes_migration "docs/kubernetes-migration.md"
     membership "docs/membership.md"
     migration "docs/migration.md"
     migration_beside "docs/migration.md#migrate-to-other-machines"

@@ -1,4 +1,4 @@
-# Where NSQ's chart has the same setting, the key is the same. docs/kubernetes.md lists the keys to remove from its values.
+# Where NSQ's chart has the same setting, the key is the same. docs/kubernetes-migration.md lists the keys to remove.
 
 image:
   # Where you have pushed the image.
@@ -19,8 +19,8 @@ nsqlookupd:
   # release: its next upgrade would take the Service back, and the members would lose their DNS names. Use aliases instead.
   fullnameOverride:
 
-  # Lets the members also respond at the names of the nsqlookupds of NSQ's chart. Follow "In place of the nsqlookupds of
-  # NSQ's chart" in docs/kubernetes.md.
+  # Lets the members also respond at the names of the nsqlookupds of NSQ's chart. Follow
+  # docs/kubernetes-migration.md.
   aliases:
     # The Service of those nsqlookupds, such as nsq-nsqlookupd. With it, each member gets a Service of its own.
     service:
