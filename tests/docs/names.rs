@@ -14,11 +14,12 @@ use crate::stories::{ALL_LINES, run_story};
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN_FLAGS: [&str; 11] = [
+const FOREIGN_FLAGS: [&str; 12] = [
     "--admin-user",
     "--auth-http-address",
     "--broadcast-http-port",
     "--consumer-opt",
+    "--delete-emptydir-data",
     "--folder",
     "--list",
     "--lookupd-http-address",
