@@ -310,5 +310,9 @@ impl Owner {
             undecided.is_empty(),
             "changes without a producer: {undecided:?}"
         );
+        let in_flight = self.batches.in_flight.iter();
+        self.outage
+            .orphans()
+            .check_invariants(in_flight.flat_map(|batch| &batch.orphans));
     }
 }

@@ -335,7 +335,6 @@ impl Owner {
 
     /// Checks that a lookup finds each overdue producer under each topic that it wants.
     pub(super) fn check_outage_invariants(&self) {
-        self.outage.orphans.check_invariants();
         let overdue = &self.outage.overdue;
         overdue.check_invariants();
         for id in overdue.all() {

@@ -568,11 +568,19 @@ impl Owner {
             );
         }
         for receipt in self.unsettled_receipts() {
-            if let ProposedChange::Claimed(_, (topic, _))
-            | ProposedChange::Released(_, (topic, _)) = receipt.change()
+            if let ProposedChange::Claimed(_, (topic, channel))
+            | ProposedChange::Released(_, (topic, channel)) = receipt.change()
             {
-                let last = self.last_unsettled_receipt(ReceiptScope::Topic(&topic));
-                assert!(last >= Some(receipt.id), "no request waits for {receipt:?}");
+                let waits = |scope| self.last_unsettled_receipt(scope) >= Some(receipt.id);
+                assert!(
+                    waits(ReceiptScope::Topic(&topic)),
+                    "no lookup waits for {receipt:?}"
+                );
+                let changes_channels = channel.is_some() || !receipt.is_addition();
+                assert!(
+                    !changes_channels || waits(ReceiptScope::Channels(&topic)),
+                    "no request for the channels waits for {receipt:?}"
+                );
             }
         }
     }

@@ -112,7 +112,15 @@ impl Orphans {
         self.caught_up_at = None;
     }
 
-    pub(super) fn check_invariants(&self) {
+    /// Checks the size, and that each orphan is queued or among the `proposed` ones, so that it will be created.
+    pub(in crate::nsqd::owner) fn check_invariants<'a>(
+        &'a self,
+        proposed: impl Iterator<Item = &'a SharedRegistrationKey>,
+    ) {
+        let queued = self.queue.iter().map(|(_, name)| name);
+        let expected: BTreeSet<_> = queued.chain(proposed).collect();
+        let lost = self.names.iter().find(|name| !expected.contains(name));
+        assert_eq!(lost, None, "an orphan that is neither queued nor proposed");
         let bytes: usize = self.queue.iter().map(|(_, name)| name_bytes(name)).sum();
         assert_eq!(self.bytes, bytes, "the size of the orphans");
     }
