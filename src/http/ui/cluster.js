@@ -94,7 +94,7 @@ function healthyBadge({ gaps, gapsError }) {
   if (gaps?.length > 0) {
     return { severity: "warning", label: "channels missing" };
   }
-  return { severity: gaps && !gapsError ? "good" : "neutral", label: gapsError ? "channels unknown" : "healthy" };
+  return { severity: gaps && !gapsError ? "good" : "neutral", label: gapsError ? "channels unknown" : "members healthy" };
 }
 
 function warningTitle(state) {

@@ -231,7 +231,7 @@ fn the_ui_prompts_for_a_token() {
     browser.evaluate(&submit("rlk_…"));
     browser.wait_for_texts(&["That token is invalid or has expired."]);
     browser.evaluate(&submit(&token));
-    browser.wait_for_texts(&["healthy", "live", "h1:4150", "billing"]);
+    browser.wait_for_texts(&["members healthy", "live", "h1:4150", "billing"]);
 }
 
 fn ui_url(member: &Member, view: &str) -> String {
