@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::error::IoErrorCounts;
-use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext};
+use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext, Stranded};
 use raftlookupd_raft::{NodeHandle, NodeMetrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -54,14 +54,19 @@ pub(crate) struct Metrics {
     scrape_permit: Arc<Semaphore>,
 }
 
+/// The results of the queries that take several steps, and therefore run before a scrape is encoded.
+#[derive(Default)]
+pub(crate) struct RegistryScans {
+    pub(crate) producers: ProducerStates,
+    pub(crate) gaps: Gaps,
+    pub(crate) stranded: Stranded,
+}
+
 /// Everything that is read at a scrape.
 pub(crate) struct ScrapeInput<'a> {
     /// `None` until the registry has loaded.
     pub(crate) node: Option<(&'a NodeHandle, QueryContext)>,
-    /// Counted in advance, since that takes several steps.
-    pub(crate) producers: ProducerStates,
-    /// Also found in advance.
-    pub(crate) gaps: &'a Gaps,
+    pub(crate) scans: &'a RegistryScans,
     pub(crate) sessions: SessionCounts,
     /// `None` if repairs are off.
     pub(crate) repairs: Option<RepairCounts>,
@@ -150,8 +155,9 @@ impl Metrics {
             cluster::encode_peers(&mut encoder, node_metrics);
             cluster::encode_alarms(&mut encoder, node);
             cluster::encode_registry(&mut encoder, node, status);
-            cluster::encode_producers(&mut encoder, input.producers);
-            cluster::encode_gaps(&mut encoder, input.gaps);
+            cluster::encode_producers(&mut encoder, input.scans.producers);
+            cluster::encode_gaps(&mut encoder, &input.scans.gaps);
+            cluster::encode_stranded(&mut encoder, status, &input.scans.stranded);
             process::encode_disk(&mut encoder, status, node_metrics);
         }
         process::encode_io_errors(&mut encoder, IoErrorCounts::current());

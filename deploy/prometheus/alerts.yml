@@ -248,6 +248,20 @@ groups:
           summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} has lost more than half of its nsqd connections"
           runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
+      # With a scrape and an evaluation a minute, this still fires before the nsqds are hidden after five minutes.
+      # Each member has its own series, so the absences of a rolling restart do not add up.
+      # A member without a leader may not know that the nsqds have connected elsewhere.
+      - alert: RaftlookupdNsqdsStranded
+        expr: |
+          max by (job, namespace, member) (
+            nsqlookup_stranded_nsqds unless on (job, namespace, instance) nsqlookup_raft_has_leader == 0) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.member }} is away, and nsqds that have no other member leave all lookups: run raftlookupd status"
+          runbook: docs/monitoring.md#raftlookupdnsqdsstranded
+
       # A member without a leader may not know that the name was restored.
       - alert: RaftlookupdDeclaredNameMissing
         expr: max by (job, namespace) (nsqlookup_declarations_missing unless nsqlookup_raft_has_leader == 0) > 0

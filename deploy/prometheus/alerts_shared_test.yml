@@ -53,6 +53,8 @@ tests:
         values: '1x20'
       - series: 'nsqlookup_channel_gaps{job="raftlookupd",namespace="split",instance="a",state="running"}'
         values: '1x20'
+      - series: 'nsqlookup_stranded_nsqds{job="raftlookupd",namespace="split",instance="a",member="b"}'
+        values: '1x20'
       - series: 'nsqlookup_declarations_missing{job="raftlookupd",namespace="split",instance="a"}'
         values: '1x20'
       # "live" has a leader, and every other fault.
@@ -92,6 +94,8 @@ tests:
         values: '0x9 1x10'
       - series: 'nsqlookup_storage_errors_total{job="raftlookupd",namespace="live",instance="a"}'
         values: '0x9 1x10'
+      - series: 'nsqlookup_stranded_nsqds{job="raftlookupd",namespace="live",instance="a",member="b"}'
+        values: '1x20'
       - series: 'nsqlookup_declarations_missing{job="raftlookupd",namespace="live",instance="a"}'
         values: '1x20'
       - series: 'nsqlookup_channel_gaps{job="raftlookupd",namespace="live",instance="a",state="running"}'
@@ -153,6 +157,7 @@ tests:
           - { labels: '{namespace="live",alertname="RaftlookupdSecuritySettingsDiffer"}', value: 1 }
           - { labels: '{namespace="live",alertname="RaftlookupdMemberBehind"}', value: 1 }
           - { labels: '{namespace="live",alertname="RaftlookupdSessionsDropped"}', value: 1 }
+          - { labels: '{namespace="live",alertname="RaftlookupdNsqdsStranded"}', value: 1 }
           - { labels: '{namespace="live",alertname="RaftlookupdDeclaredNameMissing"}', value: 1 }
           - { labels: '{namespace="live",alertname="RaftlookupdBackupsFail"}', value: 1 }
           - { labels: '{namespace="live",alertname="RaftlookupdFileUnusable"}', value: 1 }

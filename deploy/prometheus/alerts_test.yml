@@ -830,3 +830,32 @@ tests:
             exp_annotations:
               summary: "A repair by a:4161 may have left a topic paused on an nsqd: run raftlookupd doctor"
               runbook: docs/monitoring.md#raftlookupdtopicleftpaused
+
+  - interval: 1m
+    name: Stranded nsqds fire before they are hidden, but not in a slow rolling restart
+    input_series:
+      # The members restart in turn. Then c dies just after minute 9, and its nsqds get another member in minute 16.
+      - series: 'nsqlookup_stranded_nsqds{job="raftlookupd",instance="b:4161",member="a"}'
+        values: '1 1 0x16'
+      - series: 'nsqlookup_stranded_nsqds{job="raftlookupd",instance="a:4161",member="b"}'
+        values: '0 0 1 1 0x14'
+      - series: 'nsqlookup_stranded_nsqds{job="raftlookupd",instance="a:4161",member="c"}'
+        values: '0x3 1 1 0x3 2x5 0x2'
+    promql_expr_test:
+      - expr: max_over_time(ALERTS{alertstate="firing",alertname="RaftlookupdNsqdsStranded"}[10m])
+        eval_time: 10m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 13m
+        alertname: RaftlookupdNsqdsStranded
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: raftlookupd
+              member: c
+            exp_annotations:
+              summary: "c is away, and nsqds that have no other member leave all lookups: run raftlookupd status"
+              runbook: docs/monitoring.md#raftlookupdnsqdsstranded
+      - eval_time: 17m
+        alertname: RaftlookupdNsqdsStranded
+        exp_alerts: []

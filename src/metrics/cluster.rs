@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raftlookupd_raft::health::Alarm;
-use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext};
+use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext, Stranded};
 use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
 use crate::api::PinnedName;
@@ -116,7 +116,7 @@ pub(super) fn encode_members(
     encoder.gauge_by_label(
         "nsqlookup_members_absent",
         "Members whose keep-alives have stopped, by state: away (their nsqds are still listed), hidden (their \
-         nsqds are no longer listed)",
+         nsqds are listed only if they have another member)",
         "state",
         [("away", away), ("hidden", hidden)],
     );
@@ -302,6 +302,21 @@ pub(super) fn encode_producers(encoder: &mut Encoder, states: ProducerStates) {
             ("tombstoned", states.tombstoned),
             ("inactive", states.inactive),
         ],
+    );
+}
+
+/// The label lets an alert tell one long absence from the short ones of a rolling restart, which follow each other.
+pub(super) fn encode_stranded(encoder: &mut Encoder, status: &Status, stranded: &Stranded) {
+    let mut counts = BTreeMap::<&String, usize>::new();
+    for member in &status.members {
+        // A member that has lost its disk has two ids for a while.
+        *counts.entry(&member.name).or_default() += stranded.count_at(member.id);
+    }
+    encoder.gauge_by_label(
+        "nsqlookup_stranded_nsqds",
+        "nsqds whose members are all away, whether still listed or already hidden, counted for each of their members",
+        "member",
+        counts,
     );
 }
 

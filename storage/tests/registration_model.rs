@@ -9,11 +9,12 @@ use raftlookupd_storage::event::Proposal;
 use raftlookupd_storage::history::Action;
 use raftlookupd_storage::registry::db::{
     HistoryFilter, ProposalApplier, QueryContext, RegistrationDb, SharedRegistrationKey,
+    StrandedScan,
 };
 use raftlookupd_storage::registry::values::{ProducerId, is_ephemeral};
 use raftlookupd_test_kit::sample;
 
-use crate::model::{CHANNELS, CONTEXT, HOSTS, Model, Name, Step, TOPICS, steps};
+use crate::model::{CHANNELS, CONTEXT, HOSTS, MEMBERS, Model, Name, Step, TOPICS, steps};
 use crate::registration_db::fixture::{self, Fixture, assert_reloads, leader_proposal, producer};
 
 /// An empty registry that keeps a history.
@@ -122,6 +123,36 @@ fn assert_explained(db: &RegistrationDb) {
         listed.sort();
         explained.sort();
         assert_eq!(explained, listed, "{topic} at {now}");
+    }
+}
+
+/// The query must find exactly the nsqds whose members are all away, and call those hidden that lookups omit.
+fn assert_stranded(model: &Model, db: &RegistrationDb, context: QueryContext) {
+    let found = StrandedScan::default().step(db, context).unwrap();
+    let (nodes, _) = db.nodes_after(None, context, 100);
+    let (listed, hidden): (Vec<_>, Vec<_>) = HOSTS
+        .into_iter()
+        .filter(|host| model.is_stranded(host))
+        .partition(|host| nodes.iter().any(|node| node.producer.id == producer(host)));
+    for (group, expected) in [(&found.listed, &listed), (&found.hidden, &hidden)] {
+        let mut hosts = Vec::from_iter(group.examples.iter().map(|id| &*id.broadcast_address));
+        hosts.sort_unstable();
+        assert_eq!((&hosts, group.count), (expected, expected.len()));
+        for member in MEMBERS {
+            let is_attached = |host: &&&str| model.attachments.contains_key(&(**host, member));
+            assert_eq!(
+                group.count_at(member),
+                expected.iter().filter(is_attached).count()
+            );
+        }
+    }
+    for topic in TOPICS {
+        for view in db.producers(topic, context).into_iter().flatten() {
+            assert!(
+                !found.hidden.examples.contains(view.id),
+                "{topic} lists {view:?}"
+            );
+        }
     }
 }
 
@@ -316,6 +347,18 @@ proptest! {
         }
         prop_assert_eq!(once.state_hash(), again.state_hash());
         assert_equals(&model, &again);
+    }
+
+    #[test]
+    fn the_hidden_stranded_nsqds_are_those_that_lookups_omit_sampled(steps in steps()) {
+        let mut model = Model::default();
+        let mut db = registry();
+        for step in steps {
+            apply(&mut model, &mut db, step);
+            for now in [0, 30_000, 50_000, 1_000_000] {
+                assert_stranded(&model, &db, QueryContext { now, away_timeout_ms: 20_000, ..CONTEXT });
+            }
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::feature_level::UNKNOWN_LEVEL;
-use raftlookupd_storage::registry::db::RegistrationDb;
+use raftlookupd_storage::registry::db::{QueryContext, RegistrationDb, Stranded};
 use raftlookupd_storage::registry::values::{MemberId, Requester, UnixMillis};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -191,6 +191,16 @@ impl NodeHandle {
     /// machine, and with it all other readers.
     pub fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         self.node.state.read(query)
+    }
+
+    /// Like [`read`](Self::read), for a long query: repeats a short step until it has a result.
+    pub async fn read_in_steps<T>(&self, step: impl FnMut(&RegistrationDb) -> Option<T>) -> T {
+        self.node.state.read_in_steps(step).await
+    }
+
+    /// Finds the nsqds whose members are all away, according to the local registry.
+    pub async fn stranded_nsqds(&self, context: QueryContext) -> Stranded {
+        self.node.state.stranded_nsqds(context).await
     }
 
     /// Subscribes to changes of a topic's lookup result or, with `None`, of the list of topics. To miss no change, read

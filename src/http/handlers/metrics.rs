@@ -7,14 +7,12 @@ use axum::http::{HeaderMap, HeaderName, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::storage::registry::db::{
-    GapFilter, GapScan, Gaps, ProducerCounter, ProducerStates, QueryContext, RegistrationDb,
-};
+use raftlookupd_raft::storage::registry::db::{GapFilter, GapScan, ProducerCounter, QueryContext};
 
 use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
 use crate::http::{AppState, SharedState};
-use crate::metrics::{MetricsFormat, ScrapeInput};
+use crate::metrics::{MetricsFormat, RegistryScans, ScrapeInput};
 
 /// GET /metrics, for Prometheus. Works in every state of the member. Uses the OpenMetrics format and
 /// compression if the client requests them, as Prometheus does.
@@ -23,9 +21,9 @@ pub(in crate::http) async fn metrics(
     headers: HeaderMap,
 ) -> Result<ApiResponse, HttpError> {
     let node = state.node.borrow().clone();
-    let (producers, gaps) = match &node {
+    let scans = match &node {
         Some(node) => scan_registry(node, state.query_context(node.now())).await,
-        None => Default::default(),
+        None => RegistryScans::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
         MetricsFormat::OpenMetrics
@@ -41,7 +39,7 @@ pub(in crate::http) async fn metrics(
     // Some metrics are sizes of files. If their disk hangs, so does this thread, but nothing else.
     let built = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let text = scrape(&state, node.as_ref(), producers, &gaps, format);
+        let text = scrape(&state, node.as_ref(), &scans, format);
         let compressed = is_gzip_accepted.then(|| gzip(&text));
         match compressed {
             Some(Ok(compressed)) => ApiResponse::metrics(format, compressed).gzipped(),
@@ -54,14 +52,12 @@ pub(in crate::http) async fn metrics(
 fn scrape(
     state: &AppState,
     node: Option<&NodeHandle>,
-    producers: ProducerStates,
-    gaps: &Gaps,
+    scans: &RegistryScans,
     format: MetricsFormat,
 ) -> String {
     let input = ScrapeInput {
         node: node.map(|node| (node, state.query_context(node.now()))),
-        producers,
-        gaps,
+        scans,
         sessions: state.owner.counts(),
         repairs: state.repair.as_ref().map(|repair| repair.counts()),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
@@ -74,23 +70,15 @@ fn scrape(
     state.metrics.encode(format, &input)
 }
 
-async fn scan_registry(node: &NodeHandle, query_context: QueryContext) -> (ProducerStates, Gaps) {
-    let mut count = ProducerCounter::default();
-    let producers = read_in_steps(node, |db| count.step(db, query_context)).await;
-    let mut scan = GapScan::new(GapFilter::default(), query_context.now);
-    (producers, read_in_steps(node, |db| scan.step(db)).await)
-}
-
-/// Between the steps, other tasks run, and the registry can change.
-async fn read_in_steps<T>(
-    node: &NodeHandle,
-    mut step: impl FnMut(&RegistrationDb) -> Option<T>,
-) -> T {
-    loop {
-        if let Some(result) = node.read(&mut step) {
-            return result;
-        }
-        tokio::task::yield_now().await;
+async fn scan_registry(node: &NodeHandle, query_context: QueryContext) -> RegistryScans {
+    let mut counter = ProducerCounter::default();
+    let mut gap_scan = GapScan::new(GapFilter::default(), query_context.now);
+    RegistryScans {
+        producers: node
+            .read_in_steps(|db| counter.step(db, query_context))
+            .await,
+        gaps: node.read_in_steps(|db| gap_scan.step(db)).await,
+        stranded: node.stranded_nsqds(query_context).await,
     }
 }
 

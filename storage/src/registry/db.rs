@@ -24,6 +24,7 @@
 //! | absent | attachment | it is inherited or vacant, or its member is away | as above | as above; `Expire`, if the nsqd has stopped elsewhere and its member is away |
 //! | inactive | attachment | the member receives no PINGs | no | `SetActive` |
 //! | hidden | attachment | it is inactive, or its member has been away for too long or was removed | no | as above |
+//! | stranded | producer | all members that have an attachment of it are away | yes, until those are hidden | a batch of one of them; `Attach` at another member |
 //! | live | attachment | it has not ended: any of the above | | `Detach`, `Expire`, `RemoveMember` |
 //! | leaving | attachment | it has ended, but still has claims to be removed | no | [`Event::Sweep`]s |
 //! | releasing | claim | it has been released, but still has channels to be removed | no | [`Event::Sweep`]s |
@@ -64,6 +65,7 @@ mod queries;
 mod repetitions;
 mod retention;
 mod revisions;
+mod stranded;
 mod topic;
 mod topics;
 
@@ -102,6 +104,7 @@ use retention::Retention;
 pub use retention::{IdleAgeKey, IdleName, RetentionStatus};
 use revisions::Revisions;
 pub use revisions::{PRODUCERS_PER_REVISION, Revision};
+pub use stranded::{Stranded, StrandedGroup, StrandedScan};
 use topic::Topic;
 use topics::DeletedChannels;
 

@@ -12,7 +12,7 @@ use crate::registration_db::fixture::{self, batch_proposal, leader_proposal, pro
 
 pub const TOPICS: [&str; 3] = ["mails", "orders", "t#ephemeral"];
 pub const CHANNELS: [&str; 3] = ["a", "b", "c#ephemeral"];
-const MEMBERS: [MemberId; 3] = [1, 2, 3];
+pub const MEMBERS: [MemberId; 3] = [1, 2, 3];
 pub const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
 /// Time between two steps.
@@ -119,6 +119,12 @@ pub struct Model {
 }
 
 impl Model {
+    /// Whether a host has members, all of which are away.
+    pub fn is_stranded(&self, host: Host) -> bool {
+        let members = self.members_of(host);
+        !members.is_empty() && members.iter().all(|id| self.members[id].away.is_some())
+    }
+
     /// Applies a step to the model. Returns the proposal for the registry.
     pub fn step(&mut self, step: Step) -> Option<Proposal> {
         self.now += STEP_INTERVAL_MS;

@@ -67,13 +67,6 @@ impl RegistrationDb {
         self.members.keys().next_back().copied()
     }
 
-    /// The number of a member's live attachments.
-    pub fn attachment_count(&self, member: MemberId) -> usize {
-        self.members
-            .get(&member)
-            .map_or(0, |member| member.attachments.len())
-    }
-
     /// Whether a batch is the first one after a restart of its member, which is not recorded as away.
     pub fn is_unrecorded_restart(&self, batch: &MemberBatch) -> bool {
         self.member(batch.member)

@@ -371,7 +371,7 @@ impl RegistrationDb {
 }
 
 /// The number of topics or producers that one step examines: far less than a millisecond of work.
-const MAX_COUNTED_PER_STEP: usize = 512;
+pub(super) const MAX_COUNTED_PER_STEP: usize = 512;
 
 /// The number of producers in each state. A producer has one state; those whose sessions have all
 /// ended have none.
