@@ -765,6 +765,32 @@ pub struct ClusterStatus {
     /// invalid V1 command.
     #[serde(default)]
     pub refused_connections: u64,
+    /// The nsqds whose members are all away, according to the responding member's registry, which can be out of date
+    /// without a quorum. They do not affect the cluster's health. `null` for members older than 0.14.0.
+    #[serde(default)]
+    pub stranded_nsqds: Option<StrandedNsqds>,
+}
+
+/// The nsqds whose members are all away. Members cannot tell whether these nsqds still run.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct StrandedNsqds {
+    /// The nsqds that lookups still return, although not for their new topics.
+    pub listed: NsqdGroup,
+    /// The nsqds that lookups omit.
+    pub hidden: NsqdGroup,
+    /// How long an nsqd's members can be away before it is hidden, in milliseconds: `--inactive-producer-timeout`.
+    pub timeout_ms: u64,
+}
+
+/// A number of nsqds, with the addresses of some.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(JsonSchema))]
+pub struct NsqdGroup {
+    /// The number of nsqds.
+    pub count: usize,
+    /// The addresses and TCP ports of up to ten of them.
+    pub examples: Vec<String>,
 }
 
 /// The state of a member's repairs of channels.

@@ -59,4 +59,5 @@ mod nsqd {
     mod receipts;
     mod repairs;
     mod sessions;
+    mod stranded;
 }

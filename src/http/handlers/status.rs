@@ -2,13 +2,15 @@
 
 use axum::body::Bytes;
 use axum::extract::State;
+use raftlookupd_raft::storage::registry::db::StrandedGroup;
 use raftlookupd_raft::{MemberStatus, Status};
 
-use crate::api::{ClusterStatus, Info, StatusMember};
+use crate::api::{ClusterStatus, Info, NsqdGroup, StatusMember, StrandedNsqds};
 use crate::http::SharedState;
 use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
 use crate::metrics::SessionEvent;
+use crate::net::address::join_host_port;
 use crate::nsqd::repair::warnings::repair_warnings;
 use crate::version;
 
@@ -34,6 +36,8 @@ pub(in crate::http) async fn cluster_status(
     State(state): State<SharedState>,
 ) -> Result<ApiResponse, HttpError> {
     let node = state.node().await?;
+    let context = state.query_context(node.now());
+    let stranded = node.stranded_nsqds(context).await;
     let status: Status = node.status();
     let totals = node.read(|db| db.totals());
     let initial = status
@@ -71,6 +75,11 @@ pub(in crate::http) async fn cluster_status(
             + state
                 .metrics
                 .count_session_events(SessionEvent::ProtocolError),
+        stranded_nsqds: Some(StrandedNsqds {
+            listed: stranded.listed.into(),
+            hidden: stranded.hidden.into(),
+            timeout_ms: context.away_timeout_ms,
+        }),
         committed_events: status.committed_events,
         staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,
@@ -94,6 +103,19 @@ impl From<MemberStatus> for StatusMember {
             version: member.version,
             feature_level: member.feature_level,
             last_contact_ms: member.last_contact.map(|ago| ago.as_millis() as u64),
+        }
+    }
+}
+
+impl From<StrandedGroup> for NsqdGroup {
+    fn from(group: StrandedGroup) -> Self {
+        NsqdGroup {
+            count: group.count,
+            examples: group
+                .examples
+                .iter()
+                .map(|id| join_host_port(&id.broadcast_address, id.tcp_port))
+                .collect(),
         }
     }
 }

@@ -4,7 +4,7 @@ import { incompleteBanner } from "./channels.js";
 import { h } from "./dom.js";
 import { ago, bytes, compareText, count, duration, number, utc } from "./format.js";
 import { memberLink } from "./links.js";
-import { banner, field, gapBanner, link, loading, MAX_CONTACT_AGE_MS, missingBanner, muted, pendingNsqds, tag, withCode } from "./widgets.js";
+import { banner, field, gapBanner, link, loading, MAX_CONTACT_AGE_MS, missingBanner, muted, pendingNsqds, strandedBanner, strandedNsqds, tag, withCode } from "./widgets.js";
 
 const hasAlarm = (member, health) => health.alarms.some((alarm) => alarm.member === member.name);
 
@@ -112,9 +112,10 @@ function whatStillWorks(state) {
   const { health, status } = state;
   const areWritesAffected = status.read_only || status.pending_registrations > 0 || health.writes_slow
     || health.alarms.some((alarm) => !BACKGROUND_ALARMS.includes(alarm.type));
+  const exception = strandedNsqds(state) ? ", except for the nsqds whose members are all away" : "";
   const works = areWritesAffected
-    ? "The cluster has a quorum and lookups still work, but some registrations may be delayed or refused."
-    : "The cluster has a quorum, so lookups and registrations still work.";
+    ? `The cluster has a quorum and lookups still work${exception}, but some registrations may be delayed or refused.`
+    : `The cluster has a quorum, so lookups and registrations still work${exception}.`;
   const text = isBehind(status) ? `${works} Lookups at this member may be out of date.` : works;
   return isQuorumAtRisk(health) ? `${text} If one more voter fails, the quorum is lost.` : text;
 }
@@ -169,6 +170,7 @@ export function cluster(state) {
     && pending === 0;
   return [
     h("h1", {}, "Cluster"),
+    strandedBanner(state),
     missingBanner(state),
     gapBanner(state),
     incompleteBanner(state),
@@ -199,10 +201,12 @@ export function cluster(state) {
   ];
 }
 
-/** The registry does not count an nsqd that is not committed, but the list of nsqds has it. */
+/** The registry counts hidden nsqds, but not those that are not committed. With the list of nsqds, it is the reverse. */
 function nsqdCount(state) {
   const pending = pendingNsqds(state).length;
-  return pending > 0 ? [number(state.nsqds.length), " ", tag("warning", `${number(pending)} pending`)] : number(state.status.producers);
+  const hidden = strandedNsqds(state)?.hidden.count ?? 0;
+  const part = (size, label) => size > 0 && [" ", tag("warning", `${number(size)} ${label}`)];
+  return [number(pending > 0 ? state.nsqds.length + hidden : state.status.producers), part(pending, "pending"), part(hidden, "hidden")];
 }
 
 function slowestWrite({ slowest_write_ms: millis, writes_slow: isSlow }) {

@@ -6,7 +6,7 @@ import { recentEvents } from "./events.js";
 import { address, count, number } from "./format.js";
 import { statsLink } from "./links.js";
 import { table } from "./table.js";
-import { banner, breadcrumb, field, gapBanner, gapTag, hostAndPort, link, listingTag, loading, MIN_ROWS_FOR_FILTER, nsqdLink, ofTopic, pendingTag, route, tag, topicLink } from "./widgets.js";
+import { banner, breadcrumb, field, gapBanner, gapTag, hostAndPort, link, listingTag, loading, MIN_ROWS_FOR_FILTER, nsqdLink, ofTopic, pendingTag, route, strandedBanner, tag, topicLink } from "./widgets.js";
 
 /** Returns a function that gives the entry of /nsqds for an entry of /nodes, or undefined if it is not known yet. */
 function nsqdLookup({ nsqds }) {
@@ -27,6 +27,7 @@ export function nsqds(state) {
   const tombstones = (node) => node.tombstones.filter(Boolean).length;
   return [
     h("h1", {}, "nsqds"),
+    strandedBanner(state),
     gapBanner(state),
     table(nodes, {
       id: "nsqds",

@@ -1,7 +1,7 @@
 // The small parts that several views share.
 
 import { h } from "./dom.js";
-import { count, number, withoutBrackets } from "./format.js";
+import { count, duration, number, withoutBrackets } from "./format.js";
 
 /** A secondary table gets a filter when it has at least this many rows. */
 export const MIN_ROWS_FOR_FILTER = 10;
@@ -89,6 +89,27 @@ export function gapBanner({ gaps = [], topicName }) {
     withCode("Create each with its command. If it goes missing again, run `raftlookupd doctor`."),
     h("ul", {}, shown.slice(0, MAX_MISSING_NAMES).map(describe),
       shown.length > MAX_MISSING_NAMES && h("li", {}, andMore(shown.length, MAX_MISSING_NAMES)))));
+}
+
+/** The nsqds whose members are all away; null if there are none, or if a member without a leader cannot know. */
+export function strandedNsqds({ status }) {
+  const stranded = status?.leader === null ? null : status?.stranded_nsqds;
+  return stranded && stranded.listed.count + stranded.hidden.count > 0 ? stranded : null;
+}
+
+/** Warns of the nsqds whose members are all away. */
+export function strandedBanner(state) {
+  const stranded = strandedNsqds(state);
+  const warning = (group, consequence) => group.count > 0 && banner("warning",
+    h("strong", {}, `All members of ${count(group.count, "nsqd")} are away: `),
+    group.examples.map((example, index) => [index > 0 && ", ", hostAndPort(example)]), andMore(group.count, group.examples.length),
+    `. ${consequence} If it is still running, start its member, or connect it to the other members:`,
+    h("code", { class: "command" }, "raftlookupd nsqds update --yes"));
+  return h("div", {}, stranded && [
+    warning(stranded.hidden, "Such an nsqd is hidden from lookups, so new consumers get none of its messages."),
+    warning(stranded.listed,
+      `Consumers do not find such an nsqd's new topics, and it leaves all lookups after ${duration(stranded.timeout_ms)} without a member.`),
+  ]);
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */

@@ -68,6 +68,33 @@ fn the_ui_follows_the_cluster() {
 }
 
 #[test]
+fn the_ui_names_the_nsqds_whose_members_are_all_away() {
+    let Some(mut browser) = Browser::start() else {
+        return;
+    };
+    let mut cluster = Cluster::prepare(3, &[]);
+    // The second member hides the nsqd, while the first still lists it.
+    cluster.members[1].add_flag("--inactive-producer-timeout=1s");
+    cluster.start_and_wait();
+    let _nsqd = cluster.members[2].register_nsqd("h1", "orders", "");
+    cluster.members[2].kill();
+    for (member, consequence) in [(0, "after 5 min"), (1, "is hidden from lookups")] {
+        browser.open(&ui_url(&cluster.members[member], ""));
+        for (view, text) in [("nsqds", "nsqds update --yes"), ("", "Failure tolerance")] {
+            browser.evaluate(&format!("location.hash = '#/{view}'"));
+            browser.wait_for_texts(&[
+                "1 nsqd are away: h1:4150",
+                "except for the nsqds",
+                consequence,
+                text,
+            ]);
+        }
+    }
+    browser.wait_for_texts(&["1 1 hidden"]);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
+}
+
+#[test]
 fn the_ui_marks_pending_nsqds_in_every_view() {
     let Some(mut browser) = Browser::start() else {
         return;

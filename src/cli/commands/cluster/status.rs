@@ -1,16 +1,20 @@
 //! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raftlookupd_raft::health::Problem;
 use serde_json::{Value, json};
 
-use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members};
+use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members, NsqdGroup, StrandedNsqds};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, WithJson};
 use crate::cli::fleet::hints::describe_gaps;
-use crate::cli::output::{OutputFormat, format_registry_size, pluralize, print_note, print_result};
+use crate::cli::output::{
+    OutputFormat, format_registry_size, join_some, pluralize, print_note, print_result,
+};
 use crate::error::{CliError, FailureKind};
+use crate::text::durations::format_duration;
 use crate::text::escape::escape;
 
 /// The end of the help of `status` and `cluster status`.
@@ -20,8 +24,9 @@ Example:
 STATE: up, unreachable, cut-off (it responds to this command, but not to its peers), behind (it has not caught up),
 alarm (it reports a problem of its own) or not-joined. Only a member in --endpoints can be shown as cut-off.
 JSON fields: those of /cluster/members, and healthy, complaints, warnings, repair_warnings, failure_tolerance,
-pending_registrations (a count for each member that has some), registry {topics, channels, producers} and
-gaps (those of /gaps, which do not change the exit status; null if they are unknown).
+pending_registrations (a count for each member that has some), registry {topics, channels, producers},
+gaps (those of /gaps) and stranded_nsqds (the nsqds whose members are all away, as in /cluster/status). The last two
+do not change the exit status, and are null if they are unknown.
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
 
 /// Prints the members, the size of the registry, and the problems.
@@ -128,6 +133,14 @@ impl Report {
             .collect()
     }
 
+    /// Only a member with a leader knows whether these nsqds have connected to another member meanwhile.
+    fn stranded_nsqds(&self) -> Option<&StrandedNsqds> {
+        std::iter::once(&self.status)
+            .chain(self.statuses.values())
+            .filter(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
+            .find_map(|status| status.stranded_nsqds.as_ref())
+    }
+
     /// Each member knows only its own pending registrations.
     fn pending_by_member(&self) -> BTreeMap<&str, usize> {
         self.statuses
@@ -160,6 +173,7 @@ impl Report {
             });
             fields.insert("registry".into(), totals);
             fields.insert("gaps".into(), json!(self.gaps));
+            fields.insert("stranded_nsqds".into(), json!(self.stranded_nsqds()));
         }
         result
     }
@@ -167,7 +181,11 @@ impl Report {
     fn to_text(&self, problems: &[String]) -> String {
         let status = &self.status;
         let table = self.member_table();
-        let size = format_registry_size(status.topics, status.channels, status.producers);
+        let stranded = self.stranded_nsqds();
+        let mut size = format_registry_size(status.topics, status.channels, status.producers);
+        if let Some(hidden @ 1..) = stranded.map(|stranded| stranded.hidden.count) {
+            size += &format!(" ({hidden} hidden)");
+        }
         let tolerance = self.health.failure_tolerance.map(|count| count.to_string());
         let tolerance = tolerance.as_deref().unwrap_or("-");
         let mut text = format!("{table}\nregistry: {size}\nfailure tolerance: {tolerance}\n");
@@ -181,6 +199,7 @@ impl Report {
                 escape(&describe_gaps(gaps))
             );
         }
+        text.extend(stranded.map(describe_stranded));
         for (name, count) in self.pending_by_member() {
             let count = pluralize(count, "registration");
             text += &format!("pending at {name}: {count}, listed there but not committed\n");
@@ -194,4 +213,30 @@ impl Report {
         }
         text
     }
+}
+
+/// Returns the warnings about stranded nsqds, which are empty if there are none.
+fn describe_stranded(stranded: &StrandedNsqds) -> String {
+    let timeout = format_duration(Duration::from_millis(stranded.timeout_ms));
+    let warning = |group: &NsqdGroup, consequence: &str| {
+        let nsqds = pluralize(group.count, "nsqd");
+        let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
+        (group.count > 0).then(|| {
+            format!(
+                "warning: all members of {nsqds} are away: {names}\n  {consequence}\n  \
+                 If it is still running, start its member, or run raftlookupd nsqds update --yes\n"
+            )
+        })
+    };
+    let hidden = "Such an nsqd is hidden from lookups, so new consumers get none of its messages.";
+    let listed = format!(
+        "Consumers do not find such an nsqd's new topics, and it leaves all lookups after {timeout} without a member."
+    );
+    [
+        warning(&stranded.hidden, hidden),
+        warning(&stranded.listed, &listed),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
