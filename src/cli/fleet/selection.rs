@@ -35,7 +35,7 @@ pub(crate) fn select(
         let is_included = match purpose {
             Purpose::Change => !nsqd.hidden,
             Purpose::Count => true,
-            Purpose::UpdateLookupds => !nsqd.hidden || is_stranded(&nsqd),
+            Purpose::UpdateLookupds => !nsqd.hidden || is_hidden_without_members(&nsqd),
         };
         if !is_included {
             selection.hidden.push(nsqd);
@@ -61,7 +61,7 @@ fn has_name(RegisteredNsqd { producer, .. }: &RegisteredNsqd, name: &str) -> boo
 
 /// Whether lookups omit an nsqd because none of its members is left. It may be running, with messages that no consumer
 /// finds.
-pub(crate) fn is_stranded(nsqd: &RegisteredNsqd) -> bool {
+pub(crate) fn is_hidden_without_members(nsqd: &RegisteredNsqd) -> bool {
     nsqd.hidden && nsqd.members.is_empty()
 }
 

@@ -4,12 +4,16 @@ use super::{Finding, join_truncated};
 use crate::api::{Producer, RegisteredNsqd};
 use crate::cli::commands::doctor::evidence::{Evidence, MemberReport, ProbeResult, SurveyedNsqd};
 use crate::cli::commands::doctor::kind::Kind;
-use crate::cli::fleet::selection::is_stranded;
+use crate::cli::fleet::selection::is_hidden_without_members;
 use crate::net::address::{is_loopback_host, split_host_port};
 use crate::nsqd::client::shorten;
 
 /// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID_LEN: usize = 12;
+
+/// What happens to an nsqd whose members stay away.
+const LEAVES_LOOKUPS: &str =
+    "leaves all lookups after --inactive-producer-timeout (five minutes by default)";
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     // Loopback addresses are fine if everything runs on one machine. The endpoints are no evidence of that: operators
@@ -32,14 +36,14 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
 fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
     let (address, members) = (nsqd.producer.address(), &nsqd.absent_members);
     // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
-    if is_stranded(nsqd)
+    if is_hidden_without_members(nsqd)
         && evidence
             .reports()
             .any(|report| members.contains(&report.name))
     {
         return None;
     }
-    if !is_stranded(nsqd) {
+    if !is_hidden_without_members(nsqd) {
         let machine = describe_machine(&nsqd.producer);
         let problem = format!("is hidden from consumers, because it sends no PINGs ({machine})");
         let advice =
@@ -141,10 +145,12 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
     }
     if nsqd.members.is_empty() {
         let problem = "is still listed, but connected to no member".into();
-        let advice = "New topics of this nsqd are not listed. Start any member that is down, and wait half a minute \
-                      after a member's restart. Otherwise, check that the nsqd is running and that its \
-                      --lookupd-tcp-address is correct.";
-        add(Kind::NoMember, problem, advice);
+        let advice = format!(
+            "New topics of this nsqd are not listed, and while its members are down, it {LEAVES_LOOKUPS}. Start any member \
+             that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd is running and \
+             that its --lookupd-tcp-address is correct."
+        );
+        add(Kind::NoMember, problem, &advice);
     }
     if let [member] = nsqd.members.iter().collect::<Vec<_>>()[..]
         && evidence.needs_second_member(nsqd)
@@ -158,8 +164,8 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
              has a --lookupd-tcp-address for each member, and can reach it."
         };
         let advice = format!(
-            "If this member fails, the nsqd cannot register new topics. {remedy} If the nsqd uses a load balancer, make its \
-             name the --broadcast-address of every member instead."
+            "If this member fails, the nsqd cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
+             balancer, make its name the --broadcast-address of every member instead."
         );
         add(Kind::OneMember, problem, &advice);
     }
