@@ -25,8 +25,9 @@ pub(super) mod selection;
 pub(super) mod shared_address;
 pub(super) mod survey;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rustls::ClientConfig;
@@ -55,6 +56,9 @@ const MAX_ROUNDS: usize = 5;
 
 /// The time within which an nsqd's change usually reaches the registry.
 const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
+
+/// The time within which the registry shows that a member has stopped: an election, three seconds of silence, and a margin.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
 const SHARED_ADDRESS: &str = "another nsqd seems to announce the same address, and cannot be asked: give each nsqd its own \
     --broadcast-address";
@@ -86,6 +90,8 @@ impl OnNsqdsArgs {
 pub(super) struct Fleet<'a> {
     pub(super) cluster: &'a ClusterClient,
     pub(super) tls: ClientConfig,
+    /// When the nsqds were last listed.
+    listed_at: Cell<Instant>,
 }
 
 impl<'a> Fleet<'a> {
@@ -94,7 +100,16 @@ impl<'a> Fleet<'a> {
         tls_args: &NsqdTlsArgs,
     ) -> Result<Self, CliError> {
         let tls = tls_args.client_config().map_err(CliError::other)?;
-        Ok(Fleet { cluster, tls })
+        Ok(Fleet::with_tls(cluster, tls))
+    }
+
+    /// A caller that lists the nsqds itself must do that first.
+    pub(super) fn with_tls(cluster: &'a ClusterClient, tls: ClientConfig) -> Self {
+        Fleet {
+            cluster,
+            tls,
+            listed_at: Cell::new(Instant::now()),
+        }
     }
 
     /// All nsqds that the registry has, with their connections to each endpoint that responds in time.
@@ -102,6 +117,7 @@ impl<'a> Fleet<'a> {
         let (nsqds, views) =
             tokio::join!(self.cluster.all_nsqds(), self.cluster.all_nsqds_of_each());
         let mut nsqds = nsqds?;
+        self.listed_at.set(Instant::now());
         let mut by_address: BTreeMap<_, _> = nsqds
             .iter_mut()
             .map(|nsqd| (nsqd.producer.address(), nsqd))
@@ -151,7 +167,57 @@ impl<'a> Fleet<'a> {
         topic: Option<&str>,
     ) -> Result<ExaminedNsqd, NsqdError> {
         let client = self.connect_if_registered(nsqd).await?;
-        ExaminedNsqd::ask(client, nsqd, topic).await
+        self.examine_with(client, nsqd, topic).await
+    }
+
+    async fn examine_with(
+        &self,
+        client: NsqdClient,
+        nsqd: &RegisteredNsqd,
+        topic: Option<&str>,
+    ) -> Result<ExaminedNsqd, NsqdError> {
+        let lookupds = if nsqd.count_sessions() <= 1 {
+            None
+        } else if nsqd.count_surplus_sessions() == 0 {
+            // One session at each member is the usual case, so a proxy that refuses this route must not fail the command.
+            client.lookupds().await.ok()
+        } else {
+            Some(client.lookupds().await?)
+        };
+        let is_shared = self.confirm_shared_address(nsqd, lookupds.as_deref()).await;
+        // The confirmation can take seconds, and a deletion needs fresh statistics, so they come last.
+        let stats = client.stats(topic).await?;
+        Ok(ExaminedNsqd {
+            client,
+            stats,
+            doubt: is_shared.then(|| SHARED_ADDRESS.into()),
+        })
+    }
+
+    /// Whether the address belongs to several nsqds. If a load balancer may only have moved one nsqd away from a member
+    /// that has stopped, this waits until the registry can tell.
+    pub(super) async fn confirm_shared_address(
+        &self,
+        nsqd: &RegisteredNsqd,
+        lookupds: Option<&[String]>,
+    ) -> bool {
+        let is_shared = is_address_shared(nsqd, lookupds);
+        if !is_shared || !nsqd.may_have_moved() {
+            return is_shared;
+        }
+        loop {
+            // A read that fails refutes nothing.
+            if let Ok(Some(current)) = self.cluster.nsqd(&nsqd.producer.address()).await
+                && !is_address_shared(&current, lookupds)
+            {
+                return false;
+            }
+            // The member would have stopped before the listing, so all nsqds share one deadline.
+            if self.listed_at.get().elapsed() > ABSENCE_TIMEOUT {
+                return true;
+            }
+            tokio::time::sleep(REGISTRATION_DELAY).await;
+        }
     }
 }
 
@@ -161,30 +227,6 @@ struct ExaminedNsqd {
     stats: NsqdStats,
     /// Why the response may not cover everything that consumers find at this address.
     doubt: Option<String>,
-}
-
-impl ExaminedNsqd {
-    async fn ask(
-        client: NsqdClient,
-        nsqd: &RegisteredNsqd,
-        topic: Option<&str>,
-    ) -> Result<ExaminedNsqd, NsqdError> {
-        let stats = client.stats(topic).await?;
-        let lookupds = if nsqd.count_sessions() <= 1 {
-            None
-        } else if nsqd.count_surplus_sessions() == 0 {
-            // One session at each member is the usual case, so a proxy that refuses this route must not fail the command.
-            client.lookupds().await.ok()
-        } else {
-            Some(client.lookupds().await?)
-        };
-        let is_shared = is_address_shared(nsqd, lookupds.as_deref());
-        Ok(ExaminedNsqd {
-            client,
-            stats,
-            doubt: is_shared.then(|| SHARED_ADDRESS.into()),
-        })
-    }
 }
 
 /// A restored copy of a cluster must not touch the nsqds of the original.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::survey::{FleetSurvey, Scope};
-use super::{ExaminedNsqd, Fleet, REGISTRATION_DELAY, visit_each};
+use super::{Fleet, REGISTRATION_DELAY, visit_each};
 use crate::api::RegisteredNsqd;
 use crate::error::CliError;
 use crate::nsqd::client::{NsqdClient, NsqdError};
@@ -92,8 +92,10 @@ impl Fleet<'_> {
             let remaining = total_timeout
                 .checked_sub(started_at.elapsed())
                 .ok_or_else(too_late)?;
-            let examine =
-                async { ExaminedNsqd::ask(connect(nsqd).await?, nsqd, topic.as_deref()).await };
+            let examine = async {
+                self.examine_with(connect(nsqd).await?, nsqd, topic.as_deref())
+                    .await
+            };
             let examined = timeout(remaining, examine).await.map_err(|_| too_late())?;
             // The client is dropped here, or the command would keep a connection to each nsqd.
             examined

@@ -30,6 +30,13 @@ impl RegisteredNsqd {
         counts.map(|count| count.saturating_sub(1)).sum()
     }
 
+    /// Whether the nsqd may have moved from a member that has just stopped, which the registry takes seconds to show. That
+    /// explains neither two sessions at one member, nor sessions that their members have reported themselves.
+    pub(super) fn may_have_moved(&self) -> bool {
+        let reported = self.connections_by_member().flatten().count();
+        self.count_surplus_sessions() == 0 && reported < self.members.len()
+    }
+
     /// How many lookupds one nsqd needs in order to have all sessions with this address.
     pub(crate) fn count_sessions(&self) -> usize {
         // A member that cannot commit does not learn that the nsqd has left another member.
@@ -44,7 +51,7 @@ impl RegisteredNsqd {
 
 /// Whether the sessions cannot all belong to the nsqd that responds at the address. `lookupds` is the list of that nsqd, if
 /// it is known.
-pub(crate) fn is_address_shared(nsqd: &RegisteredNsqd, lookupds: Option<&[String]>) -> bool {
+pub(super) fn is_address_shared(nsqd: &RegisteredNsqd, lookupds: Option<&[String]>) -> bool {
     // An nsqd has one session for each of its lookupds, and skips an entry that is repeated.
     let max_sessions = lookupds.map_or(usize::MAX, |list| BTreeSet::from_iter(list).len());
     // The list may have entries that lead nowhere, so it cannot account for sessions from two machines.
@@ -146,5 +153,12 @@ mod tests {
         let mut moved = nsqd("10.0.0.9, unasked");
         moved.pending = true;
         assert!(!is_shared(&moved, Some(1)));
+    }
+
+    #[test]
+    fn only_a_session_that_its_member_has_not_reported_may_have_ended() {
+        assert!(nsqd("10.0.0.9, unasked").may_have_moved());
+        assert!(!nsqd("10.0.0.9, 10.0.0.9").may_have_moved());
+        assert!(!nsqd("10.0.0.1 10.0.0.2, unasked, unasked").may_have_moved());
     }
 }

@@ -102,6 +102,8 @@ fn all_commands_see_a_second_nsqd_with_the_same_address_at_any_member() {
     // A balancer would send the two nsqds to different members.
     let _twin = nsqd.start_twin(second, &["orders/billing"]);
     assert_shared();
+    // A command that cannot ask the second member waits for the registry, which keeps both sessions.
+    first.cli("queues").expect_stderr(1, "the same address");
     // With a second lookupd, both sessions may be those of one nsqd.
     let lookupd = format!("127.0.0.1:{}", second.tcp_port);
     nsqd.state().lookupds.push(lookupd);
@@ -109,6 +111,23 @@ fn all_commands_see_a_second_nsqd_with_the_same_address_at_any_member() {
     // Only the second endpoint knows of this session.
     let _twin = nsqd.start_twin(second, &["orders/billing"]);
     assert_shared();
+}
+
+#[test]
+fn an_nsqd_that_a_balancer_moves_from_a_dead_member_is_not_taken_for_two() {
+    let mut cluster = Cluster::start_with_leader_first(3, &[]);
+    let nsqd = ImitatedNsqd::start(&cluster.members[2], &["orders/billing"]);
+    cluster.members[2].kill();
+    let member = &cluster.members[0];
+    nsqd.reconnect(member);
+    // All commands must begin before the dead member is recorded as away.
+    std::thread::scope(|scope| {
+        for command in ["queues", "channel create orders billing --on-nsqds"] {
+            scope.spawn(move || member.cli(command).expect_code(0));
+        }
+        let report = member.cli("doctor").stdout;
+        assert!(!report.contains("same address"), "{report}");
+    });
 }
 
 #[test]

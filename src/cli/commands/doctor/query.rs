@@ -13,7 +13,6 @@ use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::Fleet;
 use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address};
-use crate::cli::fleet::shared_address::is_address_shared;
 use crate::cli::fleet::survey::Scope;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
@@ -49,10 +48,7 @@ pub(super) async fn collect_evidence(
         needs_quorum: true,
         timeout: Some(VISITS_TIMEOUT),
     };
-    let fleet = Fleet {
-        cluster: &client,
-        tls,
-    };
+    let fleet = Fleet::with_tls(&client, tls);
     let (survey, mut probes) = survey_and_probe(&fleet, &scope)
         .await
         .map_err(|error| survey_error(&[error]))?;
@@ -86,7 +82,7 @@ pub(super) async fn collect_evidence(
             }
         }
         let addresses = list.as_ref().map(|list| &*list.addresses);
-        nsqd.is_address_shared = is_address_shared(&registered, addresses);
+        nsqd.is_address_shared = fleet.confirm_shared_address(&registered, addresses).await;
         nsqd.surplus_sessions = registered.count_surplus_sessions();
         nsqd.absent_members = registered.absent_members;
         nsqd.lookupds = list
