@@ -2,7 +2,7 @@
 
 mod route;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::net::address::{is_loopback, join_host_port};
 use crate::nsqd::client::{NsqdClient, NsqdError, STEP_TIMEOUT, http_port};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::EMPTY_REGISTRY;
-use route::{Route, RouteFacts, choose_route};
+use route::{Route, RouteFacts, choose_route, fallback_addresses};
 
 /// The system's resolver blocks a thread for each name, and the member needs those threads for its files.
 const MAX_RESOLVING_NAMES: usize = 4;
@@ -55,7 +55,7 @@ impl NsqdConnector {
         // A slow resolver must not delay the nsqds for which the broadcast address cannot matter.
         let may_use_broadcast_address = self.allowed.is_some()
             || self.other_nsqd_at_source(target).is_some() && is_this_machine(source);
-        let resolved = if may_use_broadcast_address {
+        let mut resolved = if may_use_broadcast_address {
             self.resolve(nsqd).await
         } else {
             Ok(Vec::new())
@@ -70,28 +70,55 @@ impl NsqdConnector {
             is_source_shared: other_nsqd.is_some(),
             allowed: self.allowed.as_ref(),
         };
-        let connected = match choose_route(&facts, is_this_machine) {
-            Route::Broadcast(addresses) => {
-                let connected = self.connect_to_any(&addresses, nsqd).await;
-                // The name may resolve differently here than the operator expects.
-                let ips = Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(", ");
-                return connected
-                    .map_err(|error| format!("at its broadcast address ({ips}): {error}").into());
-            }
-            Route::Source => self.connect_to_any(&[source], nsqd).await,
-            Route::Refused => Err(format!(
+        let source_error = match choose_route(&facts, is_this_machine) {
+            Route::Broadcast(ips) => return self.connect_to_broadcast_address(&ips, nsqd).await,
+            Route::Source => match self.connect_to_any(&[source], nsqd).await {
+                Ok(client) => return Ok(client),
+                Err(error) => error,
+            },
+            Route::Refused => NsqdError::Other(format!(
                 "{} also connects from there, and announces the same HTTP port",
                 other_nsqd.unwrap_or_default()
-            )
-            .into()),
+            )),
         };
-        let why_not_broadcast = match (resolved, &self.allowed) {
-            (Err(error), _) => format!("at its broadcast address: {error}"),
-            (Ok(_), Some(_)) => "its broadcast address is outside --repair-allow".into(),
-            (Ok(_), None) => "its broadcast address is not tried without --repair-allow".into(),
+        let mut fallback = Vec::new();
+        if matches!(source_error, NsqdError::Unreachable { .. }) {
+            if !may_use_broadcast_address && is_this_machine(source) {
+                resolved = self.resolve(nsqd).await;
+            }
+            fallback = fallback_addresses(
+                source,
+                resolved.as_deref().unwrap_or_default(),
+                is_this_machine,
+            );
+        }
+        let connected = if fallback.is_empty() {
+            Err(self.why_not_broadcast_address(resolved.err()).into())
+        } else {
+            self.connect_to_broadcast_address(&fallback, nsqd).await
         };
         connected.map_err(|error| {
-            format!("at {source}, from which it connects: {error}; {why_not_broadcast}").into()
+            format!("at {source}, from which it connects: {source_error}; {error}").into()
+        })
+    }
+
+    fn why_not_broadcast_address(&self, resolve_error: Option<ResolveError>) -> String {
+        match (resolve_error, &self.allowed) {
+            (Some(error), _) => format!("at its broadcast address: {error}"),
+            (None, Some(_)) => "its broadcast address is outside --repair-allow".into(),
+            (None, None) => "its broadcast address is not tried without --repair-allow".into(),
+        }
+    }
+
+    async fn connect_to_broadcast_address(
+        &self,
+        ips: &[IpAddr],
+        nsqd: &Producer,
+    ) -> Result<NsqdClient, NsqdError> {
+        self.connect_to_any(ips, nsqd).await.map_err(|error| {
+            // The name may resolve differently here than the operator expects.
+            let ips = Vec::from_iter(ips.iter().map(IpAddr::to_string)).join(", ");
+            format!("at its broadcast address ({ips}): {error}").into()
         })
     }
 
@@ -146,19 +173,83 @@ impl NsqdConnector {
 
 /// Whether this machine has the address.
 ///
-/// The kernel sends to such an address from the same one, and connecting a UDP socket sends no packet. Listing the
-/// interfaces needs netlink, which the systemd unit forbids, and a machine with keepalived lets a socket bind any address.
+/// Only for such an address is there a route from itself to itself, and connecting a UDP socket sends no packet.
+/// Listing the interfaces needs netlink, which the systemd unit forbids, and binding alone proves nothing, because a
+/// machine with keepalived lets a socket bind any address.
 fn is_this_machine(ip: IpAddr) -> bool {
     const ANY_PORT: u16 = 9;
     let ip = ip.to_canonical();
-    let unspecified = match ip {
-        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+    let bound = match ip {
+        // Left to itself, Linux would send to a secondary address from the first one of its subnet.
+        IpAddr::V4(_) => ip,
+        // With `ip_nonlocal_bind`, IPv6 also connects from a foreign address, so the kernel must choose the source.
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
     };
     let find_source = || {
-        let socket = UdpSocket::bind((unspecified, 0))?;
+        let socket = UdpSocket::bind((bound, 0))?;
         socket.connect((ip, ANY_PORT))?;
         socket.local_addr()
     };
     is_loopback(ip) || find_source().is_ok_and(|source| source.ip() == ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use raftlookupd_test_kit::skip::skip;
+
+    use super::*;
+
+    /// A machine with two addresses in each subnet, on which sockets may bind any address.
+    const NETWORK: &str = "
+        PATH=$PATH:/usr/sbin
+        ip link add eth0 type veth peer name eth1
+        for link in lo eth0 eth1; do ip link set $link up; done
+        for address in 10.9.0.1/24 10.9.0.101/24 'fd00::1/64 nodad' 'fd00::101/64 nodad'; do
+            ip address add $address dev eth0
+        done
+        for family in ipv4 ipv6; do echo 1 >/proc/sys/net/$family/ip_nonlocal_bind; done
+        IN_NAMESPACE=1 exec \"$0\" \"$@\"";
+
+    /// The test runs itself again in a network namespace.
+    #[test]
+    #[ignore = "needs root, and runs in the second tier"]
+    fn secondary_addresses_are_this_machine_but_their_neighbours_are_not() {
+        if std::env::var_os("IN_NAMESPACE").is_some() {
+            for own in [
+                "127.0.1.1",
+                "10.9.0.1",
+                "10.9.0.101",
+                "::ffff:10.9.0.101",
+                "fd00::1",
+                "fd00::101",
+            ] {
+                assert!(is_this_machine(own.parse().unwrap()), "{own}");
+            }
+            for other in ["10.9.0.2", "10.9.0.255", "0.0.0.0", "fd00::2"] {
+                assert!(!is_this_machine(other.parse().unwrap()), "{other}");
+            }
+            return;
+        }
+        let in_namespace = || {
+            let mut command = Command::new("unshare");
+            command.args(["--net", "sh", "-ec", NETWORK]);
+            command
+        };
+        if !in_namespace()
+            .arg("true")
+            .output()
+            .is_ok_and(|output| output.status.success())
+        {
+            return skip("run as root, with iproute2");
+        }
+        let output = in_namespace()
+            .arg(std::env::current_exe().unwrap())
+            .args(["--ignored", "secondary_addresses_are_this_machine"])
+            .output()
+            .unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains(" 1 passed"), "{stdout}");
+    }
 }

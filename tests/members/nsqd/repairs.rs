@@ -10,7 +10,7 @@ use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::FakeNsqd;
-use crate::support::{WAIT_TIMEOUT, assert_contains, free_port, wait_until};
+use crate::support::{WAIT_TIMEOUT, assert_contains, free_port, mock_http, wait_until};
 
 const REPAIRED: &str = "orders=0 orders/a=5 orders/b=5";
 const FAILURE: &str = "cannot repair the channels of an nsqd";
@@ -189,7 +189,8 @@ fn a_client_cannot_aim_a_member_at_another_host_or_nsqd() {
         (&["--repair-allow=127.0.0.2"], true),
     ] {
         let member = start(flags);
-        let port = free_port();
+        // The source address responds, because 127.0.0.2 would otherwise be tried as an address of this machine.
+        let port = mock_http::serve(|_, _| (404, String::new()));
         let other_host = TcpListener::bind(("127.0.0.2", port)).unwrap();
         other_host.set_nonblocking(true).unwrap();
         let mut client = FakeNsqd::announce_host(member.tcp_port, "127.0.0.2", 1, port);
@@ -204,6 +205,20 @@ fn a_client_cannot_aim_a_member_at_another_host_or_nsqd() {
     client.register_with_retry("orders", "");
     member.wait_for_log("another nsqd responds");
     assert!(!victim.was_changed());
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+fn a_local_nsqd_that_does_not_listen_at_its_source_address_is_visited_at_its_broadcast_address() {
+    let member = start(&[]);
+    let port = free_port();
+    let listener = TcpListener::bind(("127.0.0.2", port)).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut nsqd = FakeNsqd::announce_host(member.tcp_port, "127.0.0.2", 1, port);
+    nsqd.register_with_retry("orders", "");
+    wait_until("the visit", || listener.accept().is_ok());
+    let log = member.wait_for_log("; at its broadcast address (127.0.0.2)");
+    assert_contains(&log, "at 127.0.0.1, from which it connects");
 }
 
 #[test]

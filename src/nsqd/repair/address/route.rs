@@ -10,6 +10,9 @@
 //! | the source address and the broadcast address are both this machine | the broadcast address |
 //! | otherwise | nothing |
 //!
+//! If the source address accepts no connection, the third row applies after all. An nsqd that listens only on its LAN
+//! address still connects to its own machine's member from loopback.
+//!
 //! A source address that several nsqds share may be a load balancer, at which one request reaches the right nsqd, and the
 //! next one another. That includes loopback, since a balancer can run beside each member. But every member also sees the
 //! nsqd on its own machine come from loopback, and only the broadcast address tells these two sites apart.
@@ -37,7 +40,7 @@ pub(super) struct RouteFacts<'a> {
     pub(super) allowed: Option<&'a Networks>,
 }
 
-/// Where a member connects. If that fails, it tries no other route.
+/// Where a member connects. Only `Source` has [`fallback_addresses`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Broadcast(Vec<IpAddr>),
@@ -56,13 +59,39 @@ pub(super) fn choose_route(
     if !facts.is_source_shared {
         return Route::Source;
     }
-    let mut local = facts.resolved.to_vec();
-    local.retain(|ip| is_this_machine(*ip));
-    if is_this_machine(facts.source) && !local.is_empty() {
-        Route::Broadcast(local)
-    } else {
+    let local = local_addresses(facts.source, facts.resolved, is_this_machine);
+    if local.is_empty() {
         Route::Refused
+    } else {
+        Route::Broadcast(local)
     }
+}
+
+/// Where a member connects if the source address accepts no connection.
+pub(super) fn fallback_addresses(
+    source: IpAddr,
+    resolved: &[IpAddr],
+    is_this_machine: impl Fn(IpAddr) -> bool,
+) -> Vec<IpAddr> {
+    let mut addresses = local_addresses(source, resolved, is_this_machine);
+    addresses.retain(|ip| *ip != source);
+    addresses
+}
+
+/// Those of the resolved addresses that are this machine, provided that the client is on this machine too.
+fn local_addresses(
+    source: IpAddr,
+    resolved: &[IpAddr],
+    is_this_machine: impl Fn(IpAddr) -> bool,
+) -> Vec<IpAddr> {
+    if !is_this_machine(source) {
+        return Vec::new();
+    }
+    resolved
+        .iter()
+        .copied()
+        .filter(|ip| is_this_machine(*ip))
+        .collect()
 }
 
 fn allowed_addresses(facts: &RouteFacts<'_>) -> Vec<IpAddr> {
@@ -139,5 +168,14 @@ mod tests {
             };
             assert_eq!(choose_route(&facts, is_this_machine), expected, "{line}");
         }
+    }
+
+    #[test]
+    fn only_a_client_on_this_machine_has_a_fallback_and_only_to_this_machine() {
+        let all = [[127, 0, 0, 1], [10, 0, 0, 1], [10, 0, 0, 7]].map(IpAddr::from);
+        let [loopback, own, remote] = all;
+        assert_eq!(fallback_addresses(loopback, &all, is_this_machine), [own]);
+        assert_eq!(fallback_addresses(own, &all, is_this_machine), [loopback]);
+        assert!(fallback_addresses(remote, &all, is_this_machine).is_empty());
     }
 }
