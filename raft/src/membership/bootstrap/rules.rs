@@ -113,9 +113,16 @@ pub(super) fn check_name(name: &str, me: &Hello, response: &HelloResponse) -> Re
     }
     let listed = me.initial_cluster.iter().find(|(listed, _)| listed == name);
     let address = listed.map_or("HOST:PORT", |(_, address)| address);
+    // No member would accept a list that has a name twice.
+    let advice = if me.initial_cluster.iter().any(|(listed, _)| listed == found) {
+        format!(
+            "if {address} is right for {name}, start the member there with --name={name}, and check its --broadcast-address"
+        )
+    } else {
+        format!("if that is the right member, write {found}={address}")
+    };
     Err(Error::Membership(format!(
-        "--initial-cluster: the address of {name} leads to a member called {found}: if that is the right \
-         member, write {found}={address}"
+        "--initial-cluster: the address of {name} leads to a member called {found}: {advice}"
     )))
 }
 

@@ -287,8 +287,17 @@ async fn a_taken_name_and_different_lists_are_refused() {
     );
 
     let reason = refusal([fresh("d"), fresh("c")]).await;
-    let expected = "the address of b leads to a member called d";
+    let expected =
+        "the address of b leads to a member called d: if that is the right member, write d=b:4162";
     assert!(reason.contains(expected), "{reason}");
+
+    for listed in ["a", "c"] {
+        let reason = refusal([fresh(listed), fresh("c")]).await;
+        assert!(
+            reason.contains("--name=b") && !reason.contains("write"),
+            "{reason}"
+        );
+    }
 
     let mut moved = formed("c", 99);
     moved.cluster.as_mut().unwrap().members[1].1.address = "elsewhere:4162".into();
