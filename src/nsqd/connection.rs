@@ -471,12 +471,16 @@ impl Connection {
     }
 }
 
-/// What to do about a client that begins with these bytes, if they belong to another port of a member.
+/// What to do about a client that begins with these bytes, if they belong to another port of a member, or to an nsqd.
 fn wrong_port_advice(first_bytes: &[u8]) -> Option<&'static str> {
     match first_bytes {
         b"GET " | b"POST" | b"HEAD" | b"PUT " | b"DELE" | b"OPTI" => {
             Some("HTTP request on the TCP port; point the client at the HTTP port")
         }
+        b"  V2" => Some(
+            "a publisher or consumer (protocol V2) has connected to the port for nsqds; point publishers at an nsqd, and \
+             let consumers look up nsqds at this member's HTTP port",
+        ),
         _ if first_bytes == PEER_MAGIC => Some(
             "a member has connected to the port for nsqds; --initial-cluster must list the port of --peer-address",
         ),

@@ -21,7 +21,9 @@ fn with_log_format_json_every_line_is_an_object() {
     let port = cluster.members[0].tcp_port;
     send_invalid_bytes(port, b"  V1ESC\x1b[2J\xc2\x9b\x07 \"quoted\\ \xff\n");
     send_invalid_bytes(port, b"GET / HTTP/1.1\r\n\r\n");
+    send_invalid_bytes(port, b"  V2IDENTIFY\n");
     // Unwritten lines are lost with the process.
+    cluster.members[0].wait_for_log("point publishers at an nsqd");
     cluster.members[0].wait_for_log("E_INVALID");
     cluster.members[0].wait_for_log("HTTP request on the TCP port");
 
