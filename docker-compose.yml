@@ -36,6 +36,8 @@ services:
   nsqd:
     image: nsqio/nsq:v1.3.0
     restart: unless-stopped
+    # An nsqd that starts before a member tries it again only after 15 seconds.
+    depends_on: [lookupd-a, lookupd-b, lookupd-c]
     # Consumers must be able to reach the broadcast address, which is the service name in this network.
     command: >-
       /nsqd --data-path=/data --broadcast-address=nsqd
