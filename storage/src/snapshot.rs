@@ -63,8 +63,10 @@ pub struct SnapshotFiles(Arc<Inner>);
 struct Inner {
     gate: WriteGate,
     dir: PathBuf,
-    /// The length of each file, by its index. Locked while files are renamed or removed.
+    /// The length of each file, by its index. Never locked during I/O, because Raft's workers read it.
     files: Mutex<BTreeMap<u64, u64>>,
+    /// Held while files are renamed or removed, so that `files` changes in the same order. Taken before `files`.
+    directory_lock: Mutex<()>,
     /// Whether a file was set aside, and none has been written since.
     needs_replacement: AtomicBool,
     counters: Counters,
@@ -122,6 +124,7 @@ impl SnapshotFiles {
             gate: gate.clone(),
             dir,
             files: Mutex::new(files),
+            directory_lock: Mutex::default(),
             needs_replacement: AtomicBool::new(false),
             counters: Counters {
                 write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
@@ -144,6 +147,11 @@ impl SnapshotFiles {
     /// The index of the last entry that the newest file contains.
     pub fn newest(&self) -> Option<u64> {
         self.0.files.lock().keys().next_back().copied()
+    }
+
+    /// The size of the newest file, as it was written. Does not read the disk.
+    pub fn newest_size(&self) -> Option<u64> {
+        self.0.files.lock().values().next_back().copied()
     }
 
     /// The index of the file before the newest one.
@@ -325,7 +333,7 @@ impl SnapshotFiles {
     /// Stops using a file that turned out to be damaged. It is renamed for inspection, replacing an
     /// earlier one.
     pub fn set_aside(&self, index: u64) {
-        let mut files = self.0.files.lock();
+        let _directory = self.0.directory_lock.lock();
         let to = self.0.dir.join(DAMAGED_FILE);
         if let Err(error) = std::fs::rename(self.path(index), &to)
             && error.kind() != ErrorKind::NotFound
@@ -333,7 +341,7 @@ impl SnapshotFiles {
             tracing::warn!(%error, index, "could not rename a damaged snapshot file");
         }
         self.0.needs_replacement.store(true, Ordering::Release);
-        files.remove(&index);
+        self.0.files.lock().remove(&index);
     }
 
     /// The indexes of the files that another program has removed or truncated. Reads none of them.
@@ -342,7 +350,6 @@ impl SnapshotFiles {
             Ok(metadata) => metadata.len() < length,
             Err(error) => error.kind() == ErrorKind::NotFound,
         };
-        // Not locked while the disk is read, since Raft's thread asks for the newest file.
         let mut lost = self.0.files.lock().clone();
         lost.retain(|index, length| is_lost(*index, *length));
         // The oldest file may have been replaced meanwhile.
@@ -380,15 +387,15 @@ impl SnapshotFiles {
             .metadata()
             .map_err(Error::io("measure", temp_file))?
             .len();
-        let mut files = self.0.files.lock();
+        let _directory = self.0.directory_lock.lock();
         let path = self.path(index);
         std::fs::rename(temp_file, &path).map_err(Error::io("create", &path))?;
         sync_dir(&self.0.dir)?;
-        files.insert(index, length);
+        self.0.files.lock().insert(index, length);
         self.0.needs_replacement.store(false, Ordering::Release);
-        while files.len() > MAX_SNAPSHOT_FILES
-            && let Some((oldest, _)) = files.pop_first()
-        {
+        for oldest in self.newest_first().into_iter().skip(MAX_SNAPSHOT_FILES) {
+            // The entry goes first, or `find_lost` would report the file as lost.
+            self.0.files.lock().remove(&oldest);
             if let Err(error) = remove_if_exists(&self.path(oldest)) {
                 // An old file only takes space.
                 tracing::warn!(%error, "could not remove an old snapshot file");
@@ -450,11 +457,39 @@ fn remove_if_exists(path: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
     use std::io::Write;
 
     use rustix::io::Errno;
 
     use super::*;
+    use crate::fs::sync::observe_syncs;
+
+    #[test]
+    fn the_list_of_files_waits_for_no_sync_and_reads_no_file() {
+        thread_local! {
+            /// The files of this test, and whether their list was locked at each sync.
+            static OBSERVED: RefCell<Option<(SnapshotFiles, Vec<bool>)>> = const { RefCell::new(None) };
+        }
+        // A process has one observer, so no other test of this crate may set one.
+        observe_syncs(|_| {
+            OBSERVED.with_borrow_mut(|observed| {
+                if let Some((files, locked)) = observed {
+                    locked.push(files.0.files.is_locked());
+                }
+            });
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
+        files.prepare().unwrap();
+        OBSERVED.set(Some((files.clone(), Vec::new())));
+        let size = files.write(9, 0, b"mark", |_| Ok(())).unwrap();
+        let (_, locked) = OBSERVED.take().unwrap();
+        assert_eq!(locked, [false, false], "the file, and its directory");
+
+        std::fs::remove_file(files.path(9)).unwrap();
+        assert_eq!(files.newest_size(), Some(size));
+    }
 
     #[test]
     fn a_received_file_is_installed_while_a_snapshot_is_written() {

@@ -80,10 +80,7 @@ impl Compaction {
         if entries == 0 {
             return false;
         }
-        let newest = self.snapshots.newest();
-        let size = newest
-            .and_then(|newest| self.snapshots.file_size(newest).ok())
-            .unwrap_or(0);
+        let size = self.snapshots.newest_size().unwrap_or(0);
         let worthwhile =
             size <= SMALL_SNAPSHOT_BYTES || new_log_bytes >= size / SNAPSHOT_TO_LOG_GROWTH_RATIO;
         new_log_bytes > self.log_bytes_per_snapshot
