@@ -41,7 +41,7 @@
 
 pub(crate) mod applied_state;
 mod batch_tracker;
-mod blocking;
+pub(crate) mod blocking;
 pub(crate) mod checkpoint;
 pub(crate) mod data_path;
 pub(crate) mod durable_index;

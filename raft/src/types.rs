@@ -7,6 +7,8 @@ use raftlookupd_storage::event::{BatchResult, Proposal};
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
+use crate::async_file::AsyncFile;
+
 openraft::declare_raft_types!(
     /// A log entry carries a [`Proposal`], shared between its readers. Applying the entry returns a [`ProposalResult`].
     pub TypeConfig:
@@ -15,7 +17,7 @@ openraft::declare_raft_types!(
         NodeId = MemberId,
         Node = PeerNode,
         Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = tokio::fs::File,
+        SnapshotData = AsyncFile,
         AsyncRuntime = TokioRuntime,
 );
 

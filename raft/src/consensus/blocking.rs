@@ -1,9 +1,9 @@
-//! Runs blocking work from the tasks of openraft.
+//! Runs blocking work that borrows from its task.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Runs blocking work without stalling the other tasks of this thread, if the runtime has more than one thread.
-pub(super) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

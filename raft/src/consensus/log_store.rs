@@ -198,7 +198,7 @@ impl LogStore {
 
     /// The last entry, or the purge point if the log is empty.
     fn last_log_id(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
-        let Some((_, bytes)) = self.wal.last_entry()? else {
+        let Some((_, bytes)) = block_in_place(|| self.wal.last_entry())? else {
             return self.purge_point();
         };
         Ok(Some(decode::<Entry>("a log entry", &bytes)?.log_id))
@@ -289,7 +289,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// have.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let failed = |error| StorageIOError::read_vote(AnyError::error(&error));
-        let stored = self.wal.vote().map_err(failed)?;
+        let stored = block_in_place(|| self.wal.vote()).map_err(failed)?;
         let vote = stored.map(|vote| Vote {
             leader_id: LeaderId::new(vote.term, vote.node_id),
             committed: false,

@@ -385,9 +385,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
                 return Err(no_response("the follower was unreachable until now").into());
             }
         }
-        let metadata = snapshot.snapshot.metadata().await;
         self.snapshot_transfer = Some(SnapshotTransfer {
-            bytes: metadata.map_or(0, |metadata| metadata.len()),
+            bytes: snapshot.snapshot.size().await.unwrap_or(0),
             started_at: Instant::now(),
             last_logged: None,
         });
@@ -684,7 +683,7 @@ mod tests {
         run(async {
             let (mut connection, _) = follower(7, Duration::ZERO).await;
             let started_at = Instant::now();
-            let file = tokio::fs::File::from_std(tempfile::tempfile().unwrap());
+            let file = crate::async_file::AsyncFile::new(tempfile::tempfile().unwrap());
             let snapshot = Snapshot {
                 meta: Default::default(),
                 snapshot: Box::new(file),

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster_state::identity;
 use crate::cluster_state::identity::{Identity, IdentityFile, OwnMembership, record_boot};
 use crate::config::{BootstrapMode, MemberConfig};
+use crate::consensus::blocking::block_in_place;
 use crate::consensus::data_path;
 use crate::consensus::log_store::log_info;
 use crate::environment::Environment;
@@ -177,7 +178,7 @@ impl OpenedMember {
             return Ok(own.clone());
         }
         let (config, hello) = (&self.config, &self.hello);
-        check_unused(&self.store)?;
+        block_in_place(|| check_unused(&self.store))?;
         let address = &config.peer_broadcast_address;
         let own = match &config.bootstrap_mode {
             BootstrapMode::SingleMember => bootstrap::bootstrap_single_member(
@@ -194,7 +195,8 @@ impl OpenedMember {
             }
         };
         self.identity.membership = Some(own.clone());
-        self.identity_file.save(&self.identity)?;
+        // Peers are being served by now.
+        block_in_place(|| self.identity_file.save(&self.identity))?;
         self.local_identity
             .set_cluster_node_id(own.cluster_node_id());
         config.startup.clear();

@@ -8,8 +8,8 @@ use std::time::Instant;
 use axum::body::Bytes;
 use axum::extract::State;
 use hyper::body::{Body, Frame, SizeHint};
+use raftlookupd_raft::AsyncFile;
 use raftlookupd_raft::offline::backup::ReadyBackup;
-use tokio::fs::File;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -80,7 +80,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 struct BackupBody {
     /// `None` once it is sent.
     header: Option<Bytes>,
-    snapshot: File,
+    snapshot: AsyncFile,
     /// Bytes of the snapshot that are not sent yet.
     remaining_bytes: u64,
     chunk: Vec<u8>,
@@ -91,7 +91,7 @@ impl BackupBody {
     fn new(backup: ReadyBackup, permit: OwnedSemaphorePermit) -> BackupBody {
         BackupBody {
             header: Some(backup.header.into()),
-            snapshot: File::from_std(backup.snapshot),
+            snapshot: AsyncFile::new(backup.snapshot),
             remaining_bytes: backup.snapshot_bytes,
             chunk: vec![0; CHUNK_BYTES],
             _permit: permit,

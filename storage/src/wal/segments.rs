@@ -154,7 +154,8 @@ impl Segments {
     /// Removes the oldest segment. Concurrent readers keep it open.
     pub(super) fn remove_oldest(&self) -> Result<()> {
         self.gate.check_open()?;
-        let Some((oldest, _)) = self.files.lock().older.pop_first() else {
+        // The file is closed only after the lock is released, because Raft's workers take that lock too.
+        let Some((oldest, _file)) = self.files.lock().older.pop_first() else {
             return Err(Error::invariant(
                 "the log's last segment was about to be removed",
             ));

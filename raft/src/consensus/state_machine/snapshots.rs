@@ -8,9 +8,9 @@ use openraft::{AnyError, ErrorSubject, ErrorVerb, RaftSnapshotBuilder, StorageIO
 use raftlookupd_storage::checkpoint::FrozenCheckpoint;
 use raftlookupd_storage::snapshot::{SnapshotFiles, SnapshotHeader};
 use raftlookupd_storage::{Error, ErrorClass, Result};
-use tokio::fs::File;
 
 use super::{RaftResult, StateMachine, storage_error};
+use crate::async_file::AsyncFile;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::checkpoint::{FREEZE_POLL_INTERVAL, record_table_damage};
@@ -37,12 +37,8 @@ impl StateMachine {
             });
         };
         // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
+        ShortageRetry::retry(|| self.snapshots.install_received(&mut file, last.index)).await?;
         let mut shortage = ShortageRetry::default();
-        while let Err(error) =
-            block_in_place(|| self.snapshots.install_received(&mut file, last.index))
-        {
-            shortage.wait(error).await?;
-        }
         while let Err(error) = self
             .checkpoint_writer
             .install(&decoded.db, &decoded.applied_state)
@@ -56,6 +52,7 @@ impl StateMachine {
             self.publish_applied();
             self.state.wake_all_watchers();
             drop(replaced);
+            drop(file);
             Ok(())
         })
     }
@@ -85,7 +82,7 @@ impl StateMachine {
         };
         Ok(Some(Snapshot {
             meta: snapshot_meta(&AppliedState::decode(&header.applied_state)?),
-            snapshot: Box::new(File::from_std(file)),
+            snapshot: Box::new(AsyncFile::new(file)),
         }))
     }
 
@@ -192,7 +189,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let null = Path::new("/dev/null");
         let opened =
             ShortageRetry::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
-        let empty_file = File::from_std(opened.await.map_err(failed)?);
+        let empty_file = AsyncFile::new(opened.await.map_err(failed)?);
         Ok(Snapshot {
             meta,
             snapshot: Box::new(empty_file),
@@ -208,11 +205,11 @@ pub(super) struct ShortageRetry {
 }
 
 impl ShortageRetry {
-    /// Repeats an attempt for as long as a shortage makes it fail.
+    /// Repeats a blocking attempt for as long as a shortage makes it fail.
     pub(super) async fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
         let mut shortage = ShortageRetry::default();
         loop {
-            match attempt() {
+            match block_in_place(&mut attempt) {
                 Ok(done) => return Ok(done),
                 Err(error) => shortage.wait(error).await?,
             }
