@@ -1,7 +1,6 @@
 //! Runs Raft and the peer protocol on their own threads, so that neither client sockets nor large responses delay
 //! heartbeats, and applying entries delays no client.
 
-use std::num::NonZero;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -30,11 +29,10 @@ pub fn is_panic_fatal() -> bool {
         && !raftlookupd_storage::panics::is_expected()
 }
 
-/// Half of the processors. If there are only two, a second thread would add context switches to the
-/// latency of each write. Applying yields every few hundred microseconds.
-fn worker_threads() -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-    (processors / 2).clamp(1, MAX_THREADS)
+/// Half as many as serve the clients, of which there is usually one for each processor. With only two processors, a
+/// second thread would add context switches to the latency of each write. Applying yields every few hundred microseconds.
+fn worker_threads(main_workers: usize) -> usize {
+    (main_workers / 2).clamp(1, MAX_THREADS)
 }
 
 /// The runtime of a member's tasks.
@@ -45,9 +43,10 @@ pub(crate) struct RaftRuntime {
 }
 
 impl RaftRuntime {
-    pub(crate) fn start() -> Result<Self> {
+    /// `main_workers` is the number of workers that serve the clients.
+    pub(crate) fn start(main_workers: usize) -> Result<Self> {
         let runtime = Builder::new_multi_thread()
-            .worker_threads(worker_threads())
+            .worker_threads(worker_threads(main_workers))
             .max_blocking_threads(MAX_BLOCKING_THREADS)
             .thread_keep_alive(IDLE_THREAD_TIMEOUT)
             .thread_name(THREAD_NAME)
@@ -56,6 +55,8 @@ impl RaftRuntime {
             .map_err(|error| {
                 Error::Fatal(format!("could not start the threads for raft: {error}"))
             })?;
+        let workers = runtime.metrics().num_workers();
+        tracing::debug!(workers, "started the threads for raft");
         Ok(RaftRuntime {
             handle: runtime.handle().clone(),
             owned: Some(runtime),
@@ -109,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_burst_of_blocking_work_shares_a_limited_number_of_threads() {
-        let runtime = RaftRuntime::start().unwrap();
+        let runtime = RaftRuntime::start(1).unwrap();
         let gate = Arc::new(RwLock::new(()));
         let closed = gate.write();
         let (sender, threads) = mpsc::channel();
@@ -122,5 +123,10 @@ mod tests {
         }
         drop((closed, sender));
         assert!(HashSet::<_>::from_iter(threads).len() <= MAX_BLOCKING_THREADS);
+    }
+
+    #[test]
+    fn raft_has_a_second_worker_from_four_processors_on() {
+        assert_eq!([1, 2, 3, 4, 8].map(worker_threads), [1, 1, 1, 2, 2]);
     }
 }

@@ -21,6 +21,17 @@ use super::{assert_contains, free_port, list_files, wait_for, wait_until};
 /// POST its first attempt, however long the interruption lasts.
 const MAX_RETRY_SURPLUS: isize = 5;
 
+/// The workers of a machine with two cores, on which Raft gets one, and of a large machine, on which Raft gets two.
+const WORKER_COUNTS: [usize; 2] = [2, 8];
+
+/// Alternates between the members a, b, c, ..., so that every cluster has both counts. The test's name decides which
+/// comes first, so that some first leaders and single members have each.
+fn choose_workers(member: &str) -> usize {
+    let test = std::thread::current().name().map_or(0, str::len);
+    let position = member.bytes().next().map_or(0, usize::from);
+    WORKER_COUNTS[(test + position) % WORKER_COUNTS.len()]
+}
+
 /// A member process. Its ports and flags stay the same across restarts.
 pub struct Member {
     pub name: String,
@@ -35,6 +46,7 @@ pub struct Member {
     pub program: PathBuf,
     /// Shell commands to run before the member, such as `ulimit -n 64`.
     pub shell_prelude: String,
+    workers: usize,
     log_path: PathBuf,
     process: Option<Child>,
     /// The POSTs that needed a retry, minus those that did not.
@@ -57,6 +69,7 @@ impl Member {
             args: Vec::new(),
             program: Member::current_binary(),
             shell_prelude: String::from(":"),
+            workers: choose_workers(name),
             log_path: dir.join(format!("{name}.log")),
             process: None,
             retry_surplus: AtomicIsize::new(0),
@@ -154,6 +167,7 @@ impl Member {
             .args(["-c", &format!("{}; exec \"$0\" \"$@\"", self.shell_prelude)])
             .arg(&self.program)
             .args(self.flags())
+            .env("TOKIO_WORKER_THREADS", self.workers.to_string())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -480,7 +494,12 @@ impl Drop for Member {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            eprintln!("--- log of {}\n{}", self.name, self.log());
+            eprintln!(
+                "--- log of {}, with {} workers\n{}",
+                self.name,
+                self.workers,
+                self.log()
+            );
         }
     }
 }

@@ -58,7 +58,8 @@ impl NodeHandle {
     /// [`Error::Storage`] if the data path cannot be used, [`Error::Membership`] if the cluster cannot be bootstrapped
     /// as configured, [`Error::Fatal`] if Raft does not start.
     pub async fn start(mut config: MemberConfig, owner: SharedOwner) -> Result<NodeHandle> {
-        let (runtime, listener) = (RaftRuntime::start()?, config.peer_listener.take());
+        let runtime = RaftRuntime::start(Handle::current().metrics().num_workers())?;
+        let listener = config.peer_listener.take();
         let environment = runtime
             .run(async { Environment::system(listener) })
             .await??;

@@ -46,3 +46,15 @@ fn a_running_member_is_not_replaced_by_one_with_its_name() {
     assert_start_fails(&mut duplicate, 1, "a member called b is running");
     assert_eq!(cluster.members[0].linearizable_lookup("orders"), ["h1"]);
 }
+
+#[test]
+fn a_test_cluster_runs_raft_on_one_worker_and_on_two() {
+    const LINE: &str = "started the threads for raft workers=";
+    let cluster = Cluster::start(2, &["--log-level=debug"]);
+    let mut workers = [0, 1].map(|member| {
+        let log = cluster.members[member].wait_for_log(LINE);
+        log.split_once(LINE).unwrap().1[..1].to_string()
+    });
+    workers.sort();
+    assert_eq!(workers, ["1", "2"]);
+}
