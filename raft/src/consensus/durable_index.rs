@@ -48,6 +48,18 @@ struct SyncProgress {
     waiting_since: Option<Instant>,
 }
 
+impl SyncProgress {
+    /// Otherwise, the next entries would be acknowledged before their sync.
+    fn check_invariant(&self) {
+        debug_assert!(
+            self.durable_end <= self.written_end,
+            "the log is durable up to {}, but written only up to {}",
+            self.durable_end,
+            self.written_end
+        );
+    }
+}
+
 impl DurableIndex {
     /// Creates the index of a log whose entries before `next` are durable.
     pub(crate) fn new(next: u64) -> Self {
@@ -107,6 +119,7 @@ impl DurableIndex {
                 }
                 progress.waiting_since =
                     (progress.durable_end < progress.written_end).then(Instant::now);
+                progress.check_invariant();
             });
         }
     }
@@ -127,6 +140,7 @@ impl DurableIndex {
         self.progress.send_modify(|progress| {
             progress.written_end = progress.written_end.min(from);
             progress.durable_end = progress.durable_end.min(from);
+            progress.check_invariant();
             for awaited in progress.pending_syncs.values_mut() {
                 *awaited = (*awaited).min(from);
             }
@@ -139,6 +153,7 @@ impl DurableIndex {
         self.progress.send_modify(|progress| {
             progress.written_end = progress.written_end.max(next);
             progress.durable_end = progress.durable_end.max(next);
+            progress.check_invariant();
         });
     }
 }

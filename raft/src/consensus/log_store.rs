@@ -183,6 +183,11 @@ impl LogStore {
     }
 
     fn remove_from(&self, index: u64) -> raftlookupd_storage::Result<()> {
+        // A commit index of 0 means that nothing is known to be committed.
+        debug_assert!(
+            index.max(1) > self.read_state.commit_index(),
+            "the log is truncated from {index}, which is committed"
+        );
         self.read_state.record_truncation(index);
         self.durable_index.record_truncation(index);
         self.recent.lock().truncate(index);
@@ -264,6 +269,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let stored = self.read_state.vote();
+        // Reads rely on this: a vote that is the same before and after a round was the same throughout.
+        debug_assert!(
+            stored.is_none_or(|stored| stored.leader_id <= vote.leader_id),
+            "the vote falls from {stored:?} to {vote}"
+        );
         if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
             // Only `committed` differs, which `read_vote` ignores. A new leader and its followers
             // save this before its first entry, so a sync would prolong every election.
@@ -703,5 +713,26 @@ mod tests {
         assert!(!log.bootstrap(&BTreeMap::new()).await.unwrap());
         let now = tokio::time::Instant::now();
         assert!(!log.read_state.leases().grant(2, 4, now));
+    }
+
+    #[cfg(debug_assertions)]
+    #[tokio::test]
+    #[should_panic(expected = "the vote falls")]
+    async fn a_lower_vote_is_a_broken_invariant() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        log.save_vote(&Vote::new(2, 1)).await.unwrap();
+        log.save_vote(&Vote::new(1, 3)).await.unwrap();
+    }
+
+    #[cfg(debug_assertions)]
+    #[tokio::test]
+    #[should_panic(expected = "truncated from 5, which is committed")]
+    async fn the_truncation_of_a_committed_entry_is_a_broken_invariant() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        log.read_state.raise_commit_index(5);
+        log.truncate(log_id(6)).await.unwrap();
+        log.truncate(log_id(5)).await.unwrap();
     }
 }
