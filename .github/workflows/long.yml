@@ -25,6 +25,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      # This job checks times, so it runs without the assertions.
       - run: cargo test --release --locked --test faults -- --test-threads=1 --nocapture
 
   simulations:
@@ -39,27 +40,27 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Sessions
-        run: SIM_SEEDS=50000 cargo test --release --locked --test owner simulation
+        run: SIM_SEEDS=50000 cargo test --profile checked --locked --test owner simulation
       - name: Repairs of channels
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd --lib -- repair::tests::{histories,processes}
+        run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd --lib -- repair::tests::{histories,processes}
       - name: Members
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --release --locked --package raftlookupd-raft --test simulation random_histories
+        run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd-raft --test simulation random_histories
       - name: Requests, repairs and regions
         if: ${{ !cancelled() }}
         run: >-
-          SIM_SEEDS=300 cargo test --release --locked --package raftlookupd-raft --test simulation --
+          SIM_SEEDS=300 cargo test --profile checked --locked --package raftlookupd-raft --test simulation --
           --include-ignored does_no_harm repair_completes across_regions accepted_timing
       - name: Scripts
         if: ${{ !cancelled() }}
-        run: "ALL_VARIANTS=1 SIM_SEEDS=30 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"
+        run: "ALL_VARIANTS=1 SIM_SEEDS=30 cargo test --profile checked --locked --package raftlookupd-raft --test simulation -- --include-ignored scripts::"
       - name: Replay of members
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=100 cargo test --release --locked --package raftlookupd-raft --test simulation -- --include-ignored a_seed_replays_exactly
+        run: SIM_SEEDS=100 cargo test --profile checked --locked --package raftlookupd-raft --test simulation -- --include-ignored a_seed_replays_exactly
       - name: Storage
         if: ${{ !cancelled() }}
-        run: ALL_VARIANTS=1 LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --release --locked --package raftlookupd-storage
+        run: ALL_VARIANTS=1 LOG_SEEDS=200 CRASH_SEEDS=20 DAMAGE_SEEDS=200 cargo test --profile checked --locked --package raftlookupd-storage
 
   planted-bugs:
     runs-on: ubuntu-24.04

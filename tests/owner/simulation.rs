@@ -25,7 +25,7 @@
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
 //!   undecided, and the log does not grow.
 //!
-//! `SIM_SEEDS=50000 cargo test --release --test owner simulation -- --nocapture` runs more seeds,
+//! `SIM_SEEDS=50000 cargo test --profile checked --test owner simulation -- --nocapture` runs more seeds,
 //! starting at `SIM_FIRST`; with `SIM_ALL` it lists all that fail. `SIM_SEED=7` runs one seed
 //! and, without `SIM_UNSHRUNK`, reduces it to the actions that cause the failure; `SIM_TRACE` prints its events.
 
