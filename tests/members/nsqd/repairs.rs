@@ -256,6 +256,31 @@ fn a_real_nsqd_that_requires_tls_is_repaired_with_the_members_certificate() {
 }
 
 #[test]
+fn repairs_trust_a_new_ca_without_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| CertificateAuthority::new(directory.path(), name));
+    // Another member stands in for the nsqd's HTTPS port. Only after the handshake does it turn out to be no nsqd.
+    let https_port = free_port();
+    let [certificate, key] = new.issue("nsqd").client_tls_flags();
+    let https_address = format!("--https-address=127.0.0.1:{https_port}");
+    let _https = Member::start_single(&[&certificate, &key, &https_address]);
+    let refusal = format!(r#"{{"message":"TLS_REQUIRED","https_port":{https_port}}}"#);
+    let http_port = mock_http::serve(move |_, _| (403, refusal.clone()));
+
+    let member = start(&[&format!("--nsqd-tls-root-ca-file={}", old.file.display())]);
+    let mut nsqd = FakeNsqd::announce(member.tcp_port, 1, http_port);
+    nsqd.register_with_retry("orders", "");
+    let wait_for_error = |text: &str| {
+        wait_until(text, || {
+            member.status_field("repairs").to_string().contains(text)
+        });
+    };
+    wait_for_error("certificate");
+    std::fs::rename(&new.file, &old.file).unwrap();
+    wait_for_error("it is not an nsqd");
+}
+
+#[test]
 fn a_topic_stays_paused_while_a_proxy_loses_the_requests_for_its_channels() {
     let member = start(&[]);
     let nsqds = [502, 503, 504].map(|status| {
