@@ -29,6 +29,32 @@ fn exposed_metrics(member: &Member) -> BTreeSet<String> {
     names.map(Into::into).collect()
 }
 
+/// Describes each metric that has a sample in a scrape, in the form of `released-metrics.txt`.
+fn describe_metrics(scrape: &str) -> BTreeSet<String> {
+    let mut described = BTreeSet::new();
+    let mut name_and_type = "";
+    for line in scrape.lines().filter(|line| !line.starts_with("# HELP ")) {
+        if let Some(rest) = line.strip_prefix("# TYPE ") {
+            name_and_type = rest;
+            continue;
+        }
+        // The values of the labels are between the quotes.
+        let mut labels: Vec<_> = line
+            .split('"')
+            .step_by(2)
+            .filter_map(|part| part.strip_suffix('=')?.rsplit(['{', ',']).next())
+            .filter(|label| *label != "le")
+            .collect();
+        labels.sort_unstable();
+        described.insert(
+            format!("{name_and_type} {}", labels.join(","))
+                .trim_end()
+                .into(),
+        );
+    }
+    described
+}
+
 fn deploy_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("deploy")
@@ -84,6 +110,37 @@ fn alerts_and_dashboards_use_metrics_that_exist() {
         let unknown: Vec<_> = mentioned.difference(&exposed).collect();
         assert!(unknown.is_empty(), "{file} names {unknown:?}");
     }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+fn the_released_metrics_keep_their_names_types_and_labels() {
+    let lines = include_str!("../../fixtures/released-metrics.txt").lines();
+    let released = BTreeSet::from_iter(
+        lines
+            .filter(|line| !line.starts_with('#'))
+            .map(String::from),
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let issued = CertificateAuthority::new(dir.path(), "ca").issue("members");
+    let cluster = Cluster::start(2, &issued.client_tls_flags().each_ref().map(String::as_str));
+    let _nsqd = cluster.members[0].register_nsqd("h1", "orders", "billing");
+    // Some metrics appear only at the leader, or after the first measurement.
+    let mut exposed = BTreeSet::new();
+    for metric in &released {
+        wait_until(&format!("a member exposes {metric}"), || {
+            if !exposed.contains(metric) {
+                let scrapes = cluster
+                    .members
+                    .iter()
+                    .map(|member| member.get_with_retry("/metrics"));
+                exposed.extend(scrapes.flat_map(|scrape| describe_metrics(&scrape.body)));
+            }
+            exposed.contains(metric)
+        });
+    }
+    let new = &exposed - &released;
+    assert!(new.is_empty(), "add to released-metrics.txt: {new:#?}");
 }
 
 /// Prometheus finds no increase in the first sample of a series.
