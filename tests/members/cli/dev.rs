@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use raftlookupd_test_kit::skip::skip;
 
+use crate::support::timing::LONG_ELECTION_TIMEOUT_FLAG;
 use crate::support::{KillOnDrop, assert_contains, http, signal, wait_for, wait_until};
 
 /// A running `raftlookupd dev`.
@@ -25,6 +26,7 @@ impl DevProcess {
             .arg(format!("--base-port={base_port}"))
             .arg(format!("--data-path={}", dir.join("data").display()))
             .args(flags)
+            .args(["--", LONG_ELECTION_TIMEOUT_FLAG])
             .stdin(Stdio::null())
             .stdout(File::create(&stdout_path).unwrap())
             .stderr(File::create(dir.join("stderr")).unwrap())
@@ -53,9 +55,24 @@ impl DevProcess {
         pid.unwrap().parse().unwrap()
     }
 
-    fn stop_with_signal(mut self, signal_name: &str) -> Option<i32> {
+    fn stop_with_signal(&mut self, signal_name: &str) -> Option<i32> {
         signal(signal_name, self.process.0.id());
         wait_for("dev ends", || self.process.0.try_wait().unwrap()).code()
+    }
+}
+
+impl Drop for DevProcess {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            // `dev` prints the logs of its members.
+            for path in [
+                &self.stdout_path,
+                &self.stdout_path.with_file_name("stderr"),
+            ] {
+                let output = std::fs::read_to_string(path).unwrap_or_default();
+                eprintln!("--- {}\n{output}", path.display());
+            }
+        }
     }
 }
 
@@ -82,7 +99,7 @@ fn are_ports_closed(base_port: u16) -> bool {
 fn a_killed_member_is_restarted_by_the_printed_command() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start(dir.path(), base_port, &[]);
+    let mut dev = DevProcess::start(dir.path(), base_port, &[]);
     dev.wait_for_output("==> ready: ");
     let stdout = dev.stdout();
     let (before, after) = stdout.split_once("==> ready: ").unwrap();
@@ -111,16 +128,15 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
         topics().is_some_and(|response| response.body.contains("orders"))
     });
 
-    let stdout_path = dev.stdout_path.clone();
     assert_eq!(dev.stop_with_signal("TERM"), Some(0));
-    let stdout = std::fs::read_to_string(stdout_path).unwrap();
+    let stdout = dev.stdout();
     assert_contains(&stdout, "n2 was started by hand and is still running");
     assert!(stdout.contains("MEMBER: n1") && !stdout.contains("POST /topic/create"));
     signal("TERM", by_hand.id());
     assert_eq!(by_hand.wait().unwrap().code(), Some(0));
     assert!(are_ports_closed(base_port));
 
-    let again = DevProcess::start(dir.path(), base_port, &[]);
+    let mut again = DevProcess::start(dir.path(), base_port, &[]);
     again.wait_for_output("==> ready: ");
     wait_until("the topic is still there", || {
         topics().is_some_and(|response| response.body.contains("orders"))
@@ -132,7 +148,7 @@ fn a_killed_member_is_restarted_by_the_printed_command() {
 fn the_printed_commands_reach_a_secure_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start(dir.path(), base_port, &["--secure"]);
+    let mut dev = DevProcess::start(dir.path(), base_port, &["--secure"]);
     dev.wait_for_output("==> ready: ");
     let stdout = dev.stdout();
     let run = |start: &str, rest: &str| {
@@ -160,7 +176,7 @@ fn the_printed_commands_reach_a_secure_cluster() {
 fn the_members_stop_even_if_dev_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let base_port = free_base_port();
-    let dev = DevProcess::start(dir.path(), base_port, &[]);
+    let mut dev = DevProcess::start(dir.path(), base_port, &[]);
     dev.wait_for_output("==> ready: ");
     assert_eq!(dev.stop_with_signal("KILL"), None);
     wait_until("the members end", || are_ports_closed(base_port));
