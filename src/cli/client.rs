@@ -198,6 +198,17 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> Result<T, CliError> {
+        self.get_response_from(endpoint, path, params)
+            .await?
+            .content
+    }
+
+    async fn get_response_from<T: DeserializeOwned>(
+        &self,
+        endpoint: &Address,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<EndpointResponse<T>, CliError> {
         let url = endpoint.url(path, params);
         let sent = self.send(
             &Method::GET,
@@ -205,7 +216,7 @@ impl ClusterClient {
             MAX_RESPONSE_BYTES,
             self.response_timeout,
         );
-        interpret(&Method::GET, path, &sent.await?, decode_json)?.content
+        interpret(&Method::GET, path, &sent.await?, decode_json)
     }
 
     /// Checks that an endpoint responds.
@@ -375,20 +386,41 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> BTreeMap<String, T> {
-        self.get_from_each_within(path, params, OPTIONAL_RESPONSE_TIMEOUT, Duration::MAX)
+        self.get_from_each_within(None, path, params, OPTIONAL_RESPONSE_TIMEOUT, Duration::MAX)
             .await
+    }
+
+    /// Like [`get`](Self::get), but also returns the responses of the other endpoints, unless they are slow.
+    async fn get_with_others<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+    ) -> Result<(T, Vec<T>), CliError> {
+        let attempt = async |endpoint: &Address| {
+            let response = self.get_response_from(endpoint, path, params).await?;
+            Ok(EndpointResponse {
+                content: response.content.map(|content| (endpoint.clone(), content)),
+                freshness: response.freshness,
+            })
+        };
+        let (chosen, content) = self.with_failover(RequestKind::Read, attempt).await?;
+        let others =
+            self.get_from_each_within(Some(&chosen), path, params, STATUS_TIMEOUT, Duration::MAX);
+        Ok((content, others.await.into_values().collect()))
     }
 
     /// `timeout` starts once a name is resolved, and `total_timeout` includes the resolution.
     async fn get_from_each_within<T: DeserializeOwned + Send + 'static>(
         &self,
+        except: Option<&Address>,
         path: &str,
         params: &[(&str, &str)],
         timeout: Duration,
         total_timeout: Duration,
     ) -> BTreeMap<String, T> {
         let mut requests = JoinSet::new();
-        for endpoint in self.endpoints.iter().filter(|_| self.endpoints.len() > 1) {
+        let is_asked = |endpoint: &&Address| self.endpoints.len() > 1 && except != Some(endpoint);
+        for endpoint in self.endpoints.iter().filter(is_asked) {
             let name = endpoint.to_string();
             let url = endpoint.url(path, params);
             let http = self.http.clone();

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use rustls::ClientConfig;
 
-use crate::api::RegisteredNsqd;
+use crate::api::{Nsqds, RegisteredNsqd};
 use crate::cli::client::ClusterClient;
 use crate::cli::client::credentials::NsqdTlsArgs;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
@@ -114,15 +114,13 @@ impl<'a> Fleet<'a> {
 
     /// All nsqds that the registry has, with their connections to each endpoint that responds in time.
     pub(super) async fn list_nsqds(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
-        let (nsqds, views) =
-            tokio::join!(self.cluster.all_nsqds(), self.cluster.all_nsqds_of_each());
-        let mut nsqds = nsqds?;
+        let (Nsqds { mut nsqds }, views) = self.cluster.all_nsqds_with_others().await?;
         self.listed_at.set(Instant::now());
         let mut by_address: BTreeMap<_, _> = nsqds
             .iter_mut()
             .map(|nsqd| (nsqd.producer.address(), nsqd))
             .collect();
-        for seen in views.into_values().flat_map(|view| view.nsqds) {
+        for seen in views.into_iter().flat_map(|view| view.nsqds) {
             if let Some(nsqd) = by_address.get_mut(&seen.producer.address()) {
                 nsqd.add_connections(&seen.connections);
             }

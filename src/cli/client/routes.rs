@@ -62,7 +62,7 @@ impl ClusterClient {
         &self,
         timeout: Duration,
     ) -> BTreeMap<String, ClusterStatus> {
-        self.get_from_each_within(STATUS_PATH, &[], STATUS_TIMEOUT, timeout)
+        self.get_from_each_within(None, STATUS_PATH, &[], STATUS_TIMEOUT, timeout)
             .await
     }
 
@@ -158,10 +158,9 @@ impl ClusterClient {
         Ok(all.nsqds)
     }
 
-    /// The same at each endpoint that responds in time, if there are several endpoints.
-    pub(crate) async fn all_nsqds_of_each(&self) -> BTreeMap<String, Nsqds> {
-        self.get_from_each_within("/nsqds", &[WITH_HIDDEN], STATUS_TIMEOUT, Duration::MAX)
-            .await
+    /// The same, and the lists of the other endpoints that respond in time.
+    pub(crate) async fn all_nsqds_with_others(&self) -> Result<(Nsqds, Vec<Nsqds>)> {
+        self.get_with_others("/nsqds", &[WITH_HIDDEN]).await
     }
 
     /// The listed nsqd with this address. Fails without a quorum.
