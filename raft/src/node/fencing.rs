@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::peer::identity::boot_history::AckWatermark;
     use crate::tests::fixtures::{
-        FakeHosts, empty_registry, empty_verifier, local_identity, run, verify_new_process,
+        empty_registry, empty_verifier, load_verifier, local_identity, run, verify_new_process,
     };
     use crate::types::LeaderId;
 
@@ -111,13 +111,7 @@ mod tests {
     fn the_watermarks_of_peers_are_stored_periodically() {
         run(async {
             let dir = tempfile::tempdir().unwrap();
-            let load = || {
-                let (me, connector) = (
-                    Arc::new(local_identity(1)),
-                    FakeHosts::default().connector(),
-                );
-                Arc::new(PeerVerifier::load(me, connector, [].into(), dir.path()).unwrap())
-            };
+            let load = || load_verifier(1, dir.path());
             let (verifier, watermark) = (load(), AckWatermark::new(LeaderId::new(3, 2), 9));
             verify_new_process(&verifier, 2).await;
             verifier.raise_watermark(2, watermark);

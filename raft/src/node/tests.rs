@@ -33,10 +33,9 @@ use crate::peer::message::{
     ReadIndexRequest, RemoteError, Request, Response,
 };
 use crate::peer::server::{RpcService, Server};
-use crate::peer::verifier::PeerVerifier;
 use crate::tasks::Tasks;
 use crate::tests::fixtures::{
-    FakeHosts, covers_watermark, first_batch, node, proposal_of, run_in_real_time,
+    covers_watermark, first_batch, load_verifier, node, proposal_of, run_in_real_time,
     verify_new_process,
 };
 use crate::types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote};
@@ -483,11 +482,7 @@ fn a_member_that_stops_stores_the_watermarks_of_its_peers() {
         let member = Member::start_as_follower().await;
         let (config, record) = (config(&member.dir), member.node.verifier.peer_record(2));
         member.node.stop(&Some(member.store).into()).await;
-        let (me, connector) = (
-            member.node.local_identity.clone(),
-            FakeHosts::default().connector(),
-        );
-        let stored = PeerVerifier::load(me, connector, BTreeMap::new(), &config.data_path).unwrap();
+        let stored = load_verifier(1, &config.data_path);
         assert_eq!(stored.peer_record(2), record);
     });
 }

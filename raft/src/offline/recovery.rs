@@ -281,15 +281,12 @@ fn unrecoverable_error(data_path: &Path, why: &str) -> Error {
 mod tests {
     //! Tests making a new cluster from data paths that were written without a process.
 
-    use std::sync::Arc;
-
     use raftlookupd_storage::event::{Event, Proposal};
     use raftlookupd_storage::record_file::RecordFile;
 
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
-    use crate::peer::verifier::PeerVerifier;
-    use crate::tests::fixtures::{FakeHosts, local_identity, node, verify_new_process};
+    use crate::tests::fixtures::{load_verifier, node, verify_new_process};
 
     /// Writes the data path of a member that belongs to a cluster of three, with this event in its log.
     async fn write(data_path: &Path, id: MemberId, event: Event) {
@@ -401,13 +398,7 @@ mod tests {
         let (file, mut identity) = IdentityFile::read(dir.path()).unwrap();
         identity.membership.as_mut().unwrap().initial_members = Some([(2, node(2))].into());
         file.save(&identity).unwrap();
-        let load_peers = || {
-            let (me, connector) = (
-                Arc::new(local_identity(3)),
-                FakeHosts::default().connector(),
-            );
-            Arc::new(PeerVerifier::load(me, connector, BTreeMap::new(), dir.path()).unwrap())
-        };
+        let load_peers = || load_verifier(3, dir.path());
         verify_new_process(&load_peers(), 2).await;
 
         let contents = force_new_cluster(dir.path()).await.unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -449,4 +450,11 @@ impl FakeLog {
     pub(crate) fn take_proposed(&self) -> Vec<Event> {
         std::mem::take(&mut self.proposed.lock())
     }
+}
+
+/// Loads what a member has stored about its peers, none of which can be reached.
+pub(crate) fn load_verifier(id: MemberId, data_path: &Path) -> Arc<PeerVerifier> {
+    let me = Arc::new(local_identity(id));
+    let connector = FakeHosts::default().connector();
+    Arc::new(PeerVerifier::load(me, connector, BTreeMap::new(), data_path).unwrap())
 }

@@ -46,8 +46,7 @@ impl Owner {
         self.producers
             .get(producer)
             .into_iter()
-            .flat_map(|known| known.lifecycle.sessions())
-            .filter_map(|session| self.sessions.get(session))
+            .flat_map(|known| self.sessions.among(known.lifecycle.sessions()))
     }
 
     /// The open sessions of a producer, the oldest first.

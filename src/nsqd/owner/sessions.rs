@@ -150,7 +150,7 @@ impl Sessions {
     }
 
     /// Those of these sessions that are open.
-    pub(super) fn among(&self, ids: &[SessionId]) -> impl Iterator<Item = &Session> {
+    pub(super) fn among(&self, ids: &[SessionId]) -> impl DoubleEndedIterator<Item = &Session> {
         ids.iter().filter_map(|id| self.open.get(id))
     }
 
