@@ -25,7 +25,7 @@ pub(super) mod selection;
 pub(super) mod shared_address;
 pub(super) mod survey;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -92,6 +92,8 @@ pub(super) struct Fleet<'a> {
     pub(super) tls: ClientConfig,
     /// When the nsqds were last listed.
     listed_at: Cell<Instant>,
+    /// Whether an address is shared, for those about which the registry was asked again since then.
+    verdicts: RefCell<BTreeMap<String, bool>>,
 }
 
 impl<'a> Fleet<'a> {
@@ -109,6 +111,7 @@ impl<'a> Fleet<'a> {
             cluster,
             tls,
             listed_at: Cell::new(Instant::now()),
+            verdicts: RefCell::default(),
         }
     }
 
@@ -116,6 +119,7 @@ impl<'a> Fleet<'a> {
     pub(super) async fn list_nsqds(&self) -> Result<Vec<RegisteredNsqd>, CliError> {
         let (Nsqds { mut nsqds }, views) = self.cluster.all_nsqds_with_others().await?;
         self.listed_at.set(Instant::now());
+        self.verdicts.borrow_mut().clear();
         let mut by_address: BTreeMap<_, _> = nsqds
             .iter_mut()
             .map(|nsqd| (nsqd.producer.address(), nsqd))
@@ -203,9 +207,19 @@ impl<'a> Fleet<'a> {
         if !is_shared || !nsqd.may_have_moved() {
             return is_shared;
         }
+        let address = nsqd.producer.address();
+        if let Some(verdict) = self.verdicts.borrow().get(&address) {
+            return *verdict;
+        }
+        let verdict = self.stays_shared(&address, lookupds).await;
+        self.verdicts.borrow_mut().insert(address, verdict);
+        verdict
+    }
+
+    async fn stays_shared(&self, address: &str, lookupds: Option<&[String]>) -> bool {
         loop {
             // A read that fails refutes nothing.
-            if let Ok(Some(current)) = self.cluster.nsqd(&nsqd.producer.address()).await
+            if let Ok(Some(current)) = self.cluster.nsqd(address).await
                 && !is_address_shared(&current, lookupds)
             {
                 return false;

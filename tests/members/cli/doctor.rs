@@ -126,7 +126,10 @@ fn an_nsqd_that_a_balancer_moves_from_a_dead_member_is_not_taken_for_two() {
             scope.spawn(move || member.cli(command).expect_code(0));
         }
         let report = member.cli("doctor").stdout;
-        assert!(!report.contains("same address"), "{report}");
+        assert!(
+            report.contains("error: ") && !report.contains("same address"),
+            "{report}"
+        );
     });
 }
 
