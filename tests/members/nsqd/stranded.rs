@@ -8,9 +8,10 @@ use crate::support::{assert_contains, wait_until};
 const GAUGE: &str = r#"nsqlookup_stranded_nsqds{member="c"}"#;
 
 /// Starts a cluster in which `b` hides the nsqds of an absent member almost at once, and `a` after five minutes.
+/// The timeout is over before the absence is logged, so the same check logs the hidden nsqds, if there are any.
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.members[1].add_flag("--inactive-producer-timeout=1s");
+    cluster.members[1].add_flag("--inactive-producer-timeout=500ms");
     cluster.start_and_wait();
     cluster
 }
