@@ -330,7 +330,7 @@ async fn replace(
         return Ok(());
     }
     if old.name == name {
-        report_stranded_nsqds(&nsqds, name);
+        report_unlisted_nsqds(&nsqds, name);
     }
     suggest_nsqds_update(
         client,
@@ -510,7 +510,7 @@ async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
 }
 
 /// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
-fn report_stranded_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
+fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
     if let Err(error) = before {
         print_note(&format!(
             "cannot tell whether an nsqd was connected only to {member}: {error}"
@@ -556,7 +556,7 @@ async fn request_removal(
         }
         (response, _) => response,
     }?;
-    report_stranded_nsqds(&nsqds, &response.body.name);
+    report_unlisted_nsqds(&nsqds, &response.body.name);
     Ok(response)
 }
 

@@ -24,6 +24,11 @@ impl RegisteredNsqd {
         std::iter::once(&self.connections).chain(&self.other_connections)
     }
 
+    /// How many sessions the members that were asked have reported.
+    pub(crate) fn count_reported_sessions(&self) -> usize {
+        self.connections_by_member().map(Vec::len).sum()
+    }
+
     /// How many sessions there are beyond the first at each member that was asked.
     pub(crate) fn count_surplus_sessions(&self) -> usize {
         let counts = self.connections_by_member().map(Vec::len);
@@ -33,8 +38,7 @@ impl RegisteredNsqd {
     /// Whether the nsqd may have moved from a member that has just stopped, which the registry takes seconds to show. That
     /// explains neither two sessions at one member, nor sessions that their members have reported themselves.
     pub(super) fn may_have_moved(&self) -> bool {
-        let reported = self.connections_by_member().flatten().count();
-        self.count_surplus_sessions() == 0 && reported < self.members.len()
+        self.count_surplus_sessions() == 0 && self.count_reported_sessions() < self.members.len()
     }
 
     /// How many lookupds one nsqd needs in order to have all sessions with this address.

@@ -224,7 +224,7 @@ fn describe_stranded(stranded: &StrandedNsqds) -> String {
         (group.count > 0).then(|| {
             format!(
                 "warning: all members of {nsqds} are away: {names}\n  {consequence}\n  \
-                 If it is still running, start its member, or run raftlookupd nsqds update --yes\n"
+                 If it is still running, bring its member back, or run raftlookupd nsqds update --yes\n"
             )
         })
     };

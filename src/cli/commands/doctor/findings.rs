@@ -364,6 +364,11 @@ mod tests {
         });
         assert_finds(&[Kind::Hidden], |evidence| hide_nsqd(evidence, &[], &["c"]));
         assert_finds(&[], |evidence| hide_nsqd(evidence, &[], &["a", "c"]));
+        // A member that is cut off responds too, but still has the session.
+        assert_finds(&[Kind::Hidden], |evidence| {
+            hide_nsqd(evidence, &[], &["a"]);
+            evidence.hidden[0].add_connections(&["10.0.0.7:50000".into()]);
+        });
         assert_finds(&[Kind::NoPings], |evidence| {
             hide_nsqd(evidence, &["a"], &["b"]);
         });

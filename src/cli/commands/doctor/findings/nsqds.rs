@@ -35,8 +35,10 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
 
 fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
     let (address, members) = (nsqd.producer.address(), &nsqd.absent_members);
-    // A member that responds hides an nsqd that has left it, until it can commit the disconnect.
+    // A member that responds hides an nsqd that has left it, until it can commit the disconnect. If it still has a
+    // session, however, it is cut off, and the others hide an nsqd that runs.
     if is_hidden_without_members(nsqd)
+        && nsqd.count_reported_sessions() == 0
         && evidence
             .reports()
             .any(|report| members.contains(&report.name))
@@ -55,11 +57,11 @@ fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
         members.join(" and ")
     );
     let advice = if evidence.is_swapping() {
-        "If the nsqd is still running, start that member, or swap its machine back."
+        "If the nsqd is still running, bring that member back, or swap its machine back."
     } else if evidence.assignable_members.is_empty() {
-        "If the nsqd is still running, start that member."
+        "If the nsqd is still running, bring that member back."
     } else {
-        "If the nsqd is still running, start that member, or run raftlookupd nsqds update --yes, which connects it to the others."
+        "If the nsqd is still running, bring that member back, or run raftlookupd nsqds update --yes, which connects it to the others."
     };
     Some(Finding::new(Kind::Hidden, &address, problem, advice))
 }
