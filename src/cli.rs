@@ -380,6 +380,31 @@ mod tests {
     }
 
     #[test]
+    fn the_flags_for_connecting_come_last_in_every_help_under_their_own_heading() {
+        let mut connecting = connection_flags();
+        connecting.retain(|flag| flag != "--output");
+        connecting.extend(["--endpoint", "--from-token-file"].map(String::from));
+        let mut tree = Command::command();
+        tree.build();
+        let mut commands = vec![tree];
+        while let Some(mut command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            let help = command.render_help().to_string();
+            let (_, last) = help
+                .split_once("\nConnection options:\n")
+                .unwrap_or_default();
+            for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
+                let is_last = last.contains(&format!("   --{flag} "));
+                assert_eq!(
+                    is_last,
+                    connecting.contains(&format!("--{flag}")),
+                    "{flag} in\n{help}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn flags_without_a_command_start_a_member() {
         for line in [
             "--name=a stray",

@@ -40,7 +40,7 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
 use crate::cli::client::retry::{Throttle, rate_limit_delay};
 use crate::cli::client::token::Token;
 use crate::cli::output::{OutputFormat, print_note};
@@ -570,16 +570,16 @@ pub(super) struct ClientArgs {
     /// Comma-separated HTTP addresses of members; the first member that responds and has a quorum is used. Set
     /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, global = true, value_name = "ADDRESS,...", value_delimiter = ',',
-        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
+        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str(), help_heading = CONNECTION_HEADING, display_order = 0)]
     pub(super) endpoints: Vec<Address>,
     /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN, or
     /// RAFTLOOKUPD_TOKEN_FILE]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 1)]
     pub(super) token_file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) tls_args: TlsArgs,
     /// Output format
-    #[arg(long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(long, global = true, value_enum, default_value_t = OutputFormat::Table, display_order = 100)]
     pub(super) output: OutputFormat,
 }
 

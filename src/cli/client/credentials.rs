@@ -14,19 +14,23 @@ use crate::security::system_cas::default_cas;
 use crate::security::tls::{self, IdentityFiles};
 use crate::text::user_file;
 
+/// Follows a command's own flags in its help. Each flag below it has a `display_order`, because clap would interleave
+/// those of a command with those of its parent: the endpoints, the tokens, TLS for members, and TLS for nsqds.
+pub(crate) const CONNECTION_HEADING: &str = "Connection options";
+
 /// The flags for HTTPS: the CA that verifies members, and the client certificate.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct TlsArgs {
     /// CA certificate file for verifying members at https:// addresses [default: RAFTLOOKUPD_CA_FILE, or the system's
     /// CAs and SSL_CERT_FILE]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 2)]
     ca_file: Option<PathBuf>,
     /// Client certificate file, if the members require one [default: RAFTLOOKUPD_CERT_FILE]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 2)]
     cert_file: Option<PathBuf>,
     /// Private key file for --cert-file [default: the certificate's file, or RAFTLOOKUPD_KEY_FILE for
     /// RAFTLOOKUPD_CERT_FILE]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 2)]
     key_file: Option<PathBuf>,
 }
 
@@ -64,14 +68,14 @@ impl TlsArgs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct NsqdTlsArgs {
     /// CA certificate file for verifying nsqds that require TLS [default: RAFTLOOKUPD_NSQD_CA_FILE, or the system's CAs]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 3)]
     nsqd_ca_file: Option<PathBuf>,
     /// Client certificate file, if the nsqds require one [default: RAFTLOOKUPD_NSQD_CERT_FILE]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 3)]
     nsqd_cert_file: Option<PathBuf>,
     /// Private key file for --nsqd-cert-file [default: the certificate's file, or RAFTLOOKUPD_NSQD_KEY_FILE for
     /// RAFTLOOKUPD_NSQD_CERT_FILE]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 3)]
     nsqd_key_file: Option<PathBuf>,
 }
 

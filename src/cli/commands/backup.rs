@@ -22,7 +22,7 @@ use raftlookupd_raft::storage::fs::durable::AtomicFile;
 use crate::cli::backup_file::{STDIO_PATH, open, storage_error};
 use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
 use crate::cli::client::token::Token;
 use crate::cli::data_path::{chown_to_owner, warn_of_original_nsqds};
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
@@ -112,11 +112,11 @@ pub(crate) struct BackupArgs {
     /// Comma-separated HTTP addresses of members; the first member that can take a backup is used. Set
     /// RAFTLOOKUPD_ENDPOINTS to change the default
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',',
-        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str())]
+        value_parser = Address::parse, default_value = DEFAULT_ENDPOINTS.as_str(), help_heading = CONNECTION_HEADING, display_order = 0)]
     pub(crate) endpoints: Vec<Address>,
     /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN, or
     /// RAFTLOOKUPD_TOKEN_FILE]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 1)]
     pub(crate) token_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) tls_args: TlsArgs,

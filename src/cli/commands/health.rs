@@ -15,7 +15,7 @@ use hyper::header::HeaderMap;
 use rustls::ClientConfig;
 
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
 use crate::cli::client::endpoints_from_environment;
 use crate::cli::client::transport::member_client;
 use crate::cli::output::{print_note, print_text};
@@ -48,7 +48,7 @@ Exit status: 0 passed, 1 failed, 3 the member does not respond.")]
 pub(crate) struct HealthCommand {
     /// HTTP address of the member [default: the member in this container, or RAFTLOOKUPD_ENDPOINTS if it contains a
     /// single address, or 127.0.0.1:4161]
-    #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse)]
+    #[arg(long, alias = "endpoints", value_name = "ADDRESS", value_parser = Address::parse, help_heading = CONNECTION_HEADING, display_order = 0)]
     endpoint: Option<Address>,
     #[command(flatten)]
     tls_args: TlsArgs,

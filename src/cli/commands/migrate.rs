@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use crate::cli::client::address::Address;
-use crate::cli::client::credentials::TlsArgs;
+use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
 use crate::cli::client::endpoints_from_environment;
 use crate::cli::fleet::OnNsqdsArgs;
 use crate::cli::names::parse_topic_or_channel;
@@ -100,10 +100,10 @@ pub(crate) struct RegistryArgs {
     to: Option<Vec<Address>>,
     /// File containing an access token, if the cluster requires one [default: the token in RAFTLOOKUPD_TOKEN, or
     /// RAFTLOOKUPD_TOKEN_FILE]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 1)]
     token_file: Option<PathBuf>,
     /// File containing an access token for raftlookupds in --from
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = CONNECTION_HEADING, display_order = 1)]
     from_token_file: Option<PathBuf>,
     /// Read a raftlookupd in --from even if it has no quorum; its responses may be out of date
     #[arg(long)]
