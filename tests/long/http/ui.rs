@@ -83,7 +83,7 @@ fn the_ui_names_the_nsqds_whose_members_are_all_away() {
         for (view, text) in [("nsqds", "nsqds update --yes"), ("", "Failure tolerance")] {
             browser.evaluate(&format!("location.hash = '#/{view}'"));
             browser.wait_for_texts(&[
-                "1 nsqd are away: h1:4150",
+                "1 nsqd (h1:4150) are away",
                 "except for the nsqds",
                 consequence,
                 text,

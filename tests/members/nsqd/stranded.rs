@@ -33,7 +33,7 @@ fn only_an_nsqd_without_another_member_is_reported_until_it_has_one() {
         assert_eq!(member.metric(GAUGE), 1);
         let stdout = member.cli("status").stdout;
         for text in [
-            "1 nsqd are away: h1:4150\n",
+            "1 nsqd (h1:4150) are away\n",
             size,
             consequence,
             "nsqds update --yes",

@@ -223,7 +223,7 @@ fn describe_stranded(stranded: &StrandedNsqds) -> String {
         let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
         (group.count > 0).then(|| {
             format!(
-                "warning: all members of {nsqds} are away: {names}\n  {consequence}\n  \
+                "warning: all members of {nsqds} ({names}) are away\n  {consequence}\n  \
                  If it is still running, bring its member back, or run raftlookupd nsqds update --yes\n"
             )
         })
