@@ -32,7 +32,7 @@ impl Connection {
         )))
     }
 
-    /// Sends a request built by [`get_request`], and reads the response without keeping its body.
+    /// Sends a request built by [`get_request`], and reads the response. Keeps the body only of an error.
     pub(crate) async fn send(&mut self, request: &[u8]) -> Result<Response> {
         self.exchange(request, false).await
     }
@@ -75,6 +75,7 @@ pub(crate) struct Response {
     pub(crate) status: u16,
     /// Whether raftlookupd marked the response as stale.
     pub(crate) is_stale: bool,
+    stale_reason: Option<String>,
     /// The length of the decoded body, in bytes.
     pub(crate) body_length: u64,
     is_chunked: bool,
@@ -83,12 +84,24 @@ pub(crate) struct Response {
 }
 
 impl Response {
+    /// The reason that the lookupd has given for a stale response or an error.
+    pub(crate) fn reason(&self) -> String {
+        if self.is_stale {
+            return format!(
+                "stale ({})",
+                self.stale_reason.as_deref().unwrap_or("no reason given")
+            );
+        }
+        let body = String::from_utf8_lossy(self.body.as_deref().unwrap_or_default());
+        format!("{} {body}", self.status)
+    }
+
     async fn read(
         input: &mut BufReader<impl AsyncRead + Unpin>,
         keep_body: bool,
     ) -> Result<Response> {
         let mut response = read_head(input).await?;
-        response.body = keep_body.then(Vec::new);
+        response.body = (keep_body || response.status != 200).then(Vec::new);
         if response.is_chunked {
             response.read_chunks(input).await?;
         } else {
@@ -186,6 +199,8 @@ fn parse_head(bytes: &[u8]) -> Result<Option<(Response, usize)>> {
             response.is_chunked = true;
         } else if is_named("x-raftlookupd-consistency") {
             response.is_stale = header.value == b"stale";
+        } else if is_named("x-raftlookupd-stale-reason") {
+            response.stale_reason = Some(String::from_utf8_lossy(header.value).into());
         }
     }
     Ok(Some((response, end)))
@@ -264,6 +279,15 @@ mod tests {
         ] {
             let error = read(text, 4096, false).await.unwrap_err();
             assert!(matches!(error, Error::UnexpectedResponse(_)), "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn stale_and_refused_responses_keep_their_reasons() {
+        let stale = STALE.replace("Content", "X-Raftlookupd-Stale-Reason: pending\r\nContent");
+        let refused = PLAIN.replace("200 OK", "503 Service Unavailable");
+        for (text, reason) in [(stale, "stale (pending)"), (refused, "503 hello")] {
+            assert_eq!(read(&text, 4096, false).await.unwrap().reason(), reason);
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Implements the repeated operations: registrations, lookups, and their equivalents in etcd.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::clients::etcd::Client;
@@ -96,6 +98,8 @@ pub(super) struct LookupWorker {
     next: usize,
     /// Whether stale responses count as successes.
     accepts_stale: bool,
+    /// What the workers that were opened together have printed.
+    reported: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl LookupWorker {
@@ -109,6 +113,7 @@ impl LookupWorker {
         let requests: Arc<[Box<[u8]>]> =
             paths.iter().map(|path| get_request(path).into()).collect();
         let accepts_stale = paths.iter().all(|path| path.ends_with(STALE_PARAM));
+        let reported = Arc::default();
         let mut workers = Vec::new();
         for number in 0..connections {
             workers.push(LookupWorker {
@@ -116,6 +121,7 @@ impl LookupWorker {
                 requests: requests.clone(),
                 next: number * requests.len() / connections,
                 accepts_stale,
+                reported: Arc::clone(&reported),
             });
         }
         Ok(workers)
@@ -130,7 +136,17 @@ impl LookupWorker {
             requests: Arc::new([request.into()]),
             next: 0,
             accepts_stale: true,
+            reported: Arc::default(),
         })
+    }
+
+    /// Prints why a lookup does not count as a success, unless that reason was printed before.
+    pub(super) fn report(&self, reason: String) {
+        let mut reported = self.reported.lock();
+        if !reported.contains(&reason) {
+            eprintln!("  a lookup did not succeed: {reason}");
+            reported.insert(reason);
+        }
     }
 }
 
@@ -140,9 +156,11 @@ impl Worker for LookupWorker {
         self.next = (self.next + 1) % self.requests.len();
         let response = self.connection.send(request).await?;
         match (response.status, response.body_length) {
-            (200, 1..) if response.is_stale && !self.accepts_stale => Ok(Outcome::Refused),
-            (200, 1..) => Ok(Outcome::Ok),
-            (503, _) => Ok(Outcome::Refused),
+            (200, 1..) if !response.is_stale || self.accepts_stale => Ok(Outcome::Ok),
+            (200, 1..) | (503, _) => {
+                self.report(response.reason());
+                Ok(Outcome::Refused)
+            }
             (status, length) => {
                 let request = String::from_utf8_lossy(request);
                 let line = request.lines().next().unwrap_or_default();
