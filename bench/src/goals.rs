@@ -10,7 +10,7 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 31] = [
+const GOALS: [(&str, Statistic, Bound); 43] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
@@ -62,6 +62,18 @@ const GOALS: [(&str, Statistic, Bound); 31] = [
     ("channels-queues 1000 peak MB", Median, AtMost(200.0)),
     ("repair-fleet 1000 s", Median, AtMost(30.0)),
     ("repair-fleet 1000 growth MB", Median, AtMost(100.0)),
+    ("overload-300-lookup /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("overload-300-lookup REGISTER s", Max, AtMost(1.0)),
+    ("overload-300-lookup elections", Max, AtMost(0.0)),
+    ("overload-3000-lookup /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("overload-3000-lookup REGISTER s", Max, AtMost(1.0)),
+    ("overload-3000-lookup elections", Max, AtMost(0.0)),
+    ("overload-300-nodes /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("overload-300-nodes REGISTER s", Max, AtMost(1.0)),
+    ("overload-300-nodes elections", Max, AtMost(0.0)),
+    ("overload-3000-nodes /s", RatioTo(Nsqlookupd), AtLeast(4.0)),
+    ("overload-3000-nodes REGISTER s", Max, AtMost(1.0)),
+    ("overload-3000-nodes elections", Max, AtMost(0.0)),
 ];
 
 /// The number that a goal limits.

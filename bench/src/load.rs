@@ -68,6 +68,24 @@ pub(crate) struct LoadStats {
     pub(crate) refused: usize,
 }
 
+impl LoadStats {
+    pub(crate) fn new() -> Self {
+        LoadStats {
+            latencies: Latencies::new(),
+            ok: 0,
+            refused: 0,
+        }
+    }
+
+    pub(crate) fn record(&mut self, outcome: Outcome, elapsed: Duration) {
+        self.latencies.record(elapsed);
+        match outcome {
+            Outcome::Ok => self.ok += 1,
+            Outcome::Refused => self.refused += 1,
+        }
+    }
+}
+
 /// State shared by the workers. They run on one thread, so the lock is never contended.
 #[derive(Debug)]
 struct LoadRun {
@@ -86,19 +104,10 @@ impl LoadRun {
             // Count operations that end within the measured time, whenever they began.
             // Otherwise slow operations would be underrepresented.
             if now >= self.measure_from && now < self.measure_until {
-                self.record(outcome, now - started);
+                self.stats.lock().record(outcome, now - started);
             }
         }
         Ok(worker)
-    }
-
-    fn record(&self, outcome: Outcome, elapsed: Duration) {
-        let mut stats = self.stats.lock();
-        stats.latencies.record(elapsed);
-        match outcome {
-            Outcome::Ok => stats.ok += 1,
-            Outcome::Refused => stats.refused += 1,
-        }
     }
 }
 
@@ -111,21 +120,29 @@ pub(crate) async fn run<W: Worker>(
     let run = Arc::new(LoadRun {
         measure_from,
         measure_until: measure_from + duration,
-        stats: Mutex::new(LoadStats {
-            latencies: Latencies::new(),
-            ok: 0,
-            refused: 0,
-        }),
+        stats: Mutex::new(LoadStats::new()),
     });
     let futures = workers
         .into_iter()
         .map(|worker| run.clone().run_worker(worker));
+    let workers = join_workers(futures, duration).await?;
+    let stats = run.stats.lock().clone();
+    Ok((workers, stats))
+}
+
+/// Like [`try_join_all`], for workers that should end after `duration`.
+pub(crate) async fn join_workers<T, F>(
+    futures: impl IntoIterator<Item = F>,
+    duration: Duration,
+) -> Result<Vec<T>>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T>> + Send + 'static,
+{
     let waited = duration + WAIT_TIMEOUT;
     let finished = tokio::time::timeout(waited, try_join_all(futures)).await;
     let what = "the workers to finish".to_string();
-    let workers = finished.map_err(|_| Error::Timeout { what, waited })??;
-    let stats = run.stats.lock().clone();
-    Ok((workers, stats))
+    finished.map_err(|_| Error::Timeout { what, waited })?
 }
 
 /// Runs futures concurrently, and returns their results in order.
@@ -148,12 +165,12 @@ where
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Takes 200 ms for the first operation, and no time for the others.
-    struct StallingWorker {
-        is_first: bool,
+    pub(crate) struct StallingWorker {
+        pub(crate) is_first: bool,
     }
 
     impl Worker for StallingWorker {

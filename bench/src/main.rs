@@ -2,10 +2,10 @@
 //!
 //! - `targets` are the measured programs, and `clients` talk to them.
 //! - `floor` is a server that does the least possible work, for comparison.
-//! - `workloads` define what is measured, and `load` runs their operations in a closed loop.
+//! - `workloads` define what is measured. `load` runs their operations in a closed loop, and `schedule` at a fixed rate.
 //! - `figures` collects the results, and `goals` checks them.
 //!
-//! The benchmark runs on one thread, which leaves the other cores to the targets.
+//! The load comes from one thread, which leaves the other cores to the targets.
 
 mod clients;
 mod error;
@@ -13,6 +13,7 @@ mod figures;
 mod floor;
 mod goals;
 mod load;
+mod schedule;
 mod targets;
 mod workloads;
 

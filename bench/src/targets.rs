@@ -142,6 +142,7 @@ pub(crate) struct Member {
 struct Status {
     id: u64,
     leader: Option<u64>,
+    term: u64,
 }
 
 impl Member {
@@ -159,12 +160,16 @@ impl Member {
         Ok(status == 200)
     }
 
+    async fn status(&self) -> Result<Status> {
+        let (_, body) = http::fetch_once(self.http, "/cluster/status").await?;
+        serde_json::from_slice(&body).map_err(|error| Error::UnexpectedResponse(error.to_string()))
+    }
+
     async fn is_leader(&self, kind: TargetKind) -> Result<bool> {
         match kind {
             TargetKind::Raftlookupd => {
-                let (_, body) = http::fetch_once(self.http, "/cluster/status").await?;
-                let status = serde_json::from_slice::<Status>(&body);
-                Ok(status.is_ok_and(|status| status.leader == Some(status.id)))
+                let status = self.status().await?;
+                Ok(status.leader == Some(status.id))
             }
             TargetKind::Etcd => etcd::Client::connect(self.http).await?.is_leader().await,
             TargetKind::Nsqlookupd | TargetKind::Floor => Ok(true),
@@ -258,6 +263,22 @@ impl Target {
     /// Returns the index of a follower, or of the only member.
     pub(crate) async fn follower(&self) -> Result<usize> {
         Ok((self.leader().await? + 1) % self.replicas().len())
+    }
+
+    /// Returns the Raft term of raftlookupd's leader, which each election raises; 0 for other programs.
+    pub(crate) async fn term(&self) -> Result<u64> {
+        if self.kind != TargetKind::Raftlookupd {
+            return Ok(0);
+        }
+        Ok(self.members[self.leader().await?].status().await?.term)
+    }
+
+    /// Returns the processor time that all members together have used.
+    pub(crate) fn processor_time(&self) -> Result<Duration> {
+        self.members
+            .iter()
+            .map(|member| member.process.processor_time())
+            .sum()
     }
 
     /// Returns the resident memory of the largest member.

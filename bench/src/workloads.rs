@@ -9,9 +9,12 @@ mod fleet;
 mod imitated_nsqd;
 mod missed_messages;
 mod nsqd_start;
+mod ordinary_day;
+mod overload;
 mod registry;
 mod repairs;
 mod rolling_restart;
+mod site;
 mod workers;
 
 use std::fmt;
@@ -26,6 +29,7 @@ use crate::load::{self, Latencies, Worker};
 use crate::targets::{Target, TargetKind, TargetSpec};
 use failover::LeaderFault;
 use missed_messages::Startup;
+use overload::Flood;
 pub(crate) use registry::RegistrySize;
 use workers::{EtcdPutWorker, LookupWorker, RegisterWorker, etcd_clients};
 
@@ -61,6 +65,10 @@ pub(crate) enum Scenario<'a> {
     RollingRestart(&'a Path),
     /// Several nsqds of the program at this path, which start beside their publishers.
     MissedMessages(&'a Path, Startup),
+    /// A small site, with lookups at fixed rates.
+    OrdinaryDay,
+    /// A flood of requests, beside the nsqd at this path.
+    Overload(&'a Path, Flood),
     /// The leader fails or leaves.
     Failover(LeaderFault),
 }
@@ -83,6 +91,8 @@ impl fmt::Display for Scenario<'_> {
             Scenario::MissedMessages(_, startup) => {
                 write!(formatter, "missed messages ({startup:?})")
             }
+            Scenario::OrdinaryDay => formatter.write_str("an ordinary day"),
+            Scenario::Overload(_, flood) => write!(formatter, "a flood ({})", flood.workload),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
         }
     }
@@ -95,7 +105,7 @@ impl<'a> Scenario<'a> {
         fleets: &[usize],
         nsqd: Option<&'a Path>,
     ) -> Vec<Self> {
-        let mut all = vec![Scenario::Registrations];
+        let mut all = vec![Scenario::Registrations, Scenario::OrdinaryDay];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::ConnectingFleet));
@@ -109,6 +119,7 @@ impl<'a> Scenario<'a> {
         all.extend(nsqd.map(Scenario::RollingRestart));
         if let Some(nsqd) = nsqd {
             all.extend(Startup::ALL.map(|startup| Scenario::MissedMessages(nsqd, startup)));
+            all.extend(Flood::ALL.map(|flood| Scenario::Overload(nsqd, flood)));
         }
         all.extend(LeaderFault::ALL.map(Scenario::Failover));
         all
@@ -153,6 +164,10 @@ impl<'a> Scenario<'a> {
             (Scenario::MissedMessages(_, startup), _) if kind.is_lookupd() => {
                 vec![startup.workload()]
             }
+            (Scenario::OrdinaryDay, _) if kind.is_lookupd() => ordinary_day::WORKLOADS
+                .map(|(workload, _)| workload)
+                .to_vec(),
+            (Scenario::Overload(_, flood), _) if kind.is_lookupd() => vec![flood.workload],
             (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
             (
@@ -165,6 +180,8 @@ impl<'a> Scenario<'a> {
                 | Scenario::NsqdStart(_)
                 | Scenario::BusyNsqd(_)
                 | Scenario::RollingRestart(_)
+                | Scenario::OrdinaryDay
+                | Scenario::Overload(..)
                 | Scenario::MissedMessages(..),
                 _,
             )
@@ -192,6 +209,8 @@ impl<'a> Scenario<'a> {
             Scenario::MissedMessages(program, startup) => {
                 missed_messages::run(context, program, startup).await
             }
+            Scenario::OrdinaryDay => ordinary_day::run(context).await,
+            Scenario::Overload(program, flood) => overload::run(context, program, flood).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
         }
     }

@@ -39,22 +39,24 @@ impl Session {
         tcp_port: u16,
         http_port: u16,
     ) -> Result<Session> {
-        Session::identify(connect(address).await?, host, tcp_port, http_port).await
+        Session::identify(connect(address).await?, host, host, tcp_port, http_port).await
     }
 
-    /// Like [`open`](Self::open), from this address.
+    /// Like [`open`](Self::open), from this address, and with a host name that is not its broadcast address.
     pub(crate) async fn open_from(
         source: Ipv4Addr,
         address: SocketAddr,
         host: &str,
+        hostname: &str,
     ) -> Result<Session> {
         let stream = connect_from(source, address).await?;
-        Session::identify(stream, host, 4150, refusing_port().await?).await
+        Session::identify(stream, host, hostname, 4150, refusing_port().await?).await
     }
 
     async fn identify(
         stream: TcpStream,
         host: &str,
+        hostname: &str,
         tcp_port: u16,
         http_port: u16,
     ) -> Result<Session> {
@@ -66,7 +68,7 @@ impl Session {
         };
         let body = serde_json::json!({
             "broadcast_address": host,
-            "hostname": host,
+            "hostname": hostname,
             "tcp_port": tcp_port,
             "http_port": http_port,
             "version": "1.3.0",

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
@@ -212,6 +213,14 @@ impl Process {
             .map_err(|error| Error::io("signal a process")(error.into()))
     }
 
+    /// Returns the time that all its threads have spent in user mode and in the kernel.
+    pub(crate) fn processor_time(&self) -> Result<Duration> {
+        let path = format!("/proc/{}/stat", self.child.as_ref().map_or(0, Child::id));
+        let stat = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
+        parse_processor_time(&stat)
+            .ok_or_else(|| Error::UnexpectedResponse(format!("{path} without times")))
+    }
+
     /// Returns a field of the kernel's `status` of the process, in bytes.
     pub(crate) fn memory_bytes(&self, field: &str) -> Result<u64> {
         memory_bytes(self.child.as_ref().map_or(0, Child::id), field)
@@ -240,6 +249,16 @@ fn parse_memory(status: &str, field: &str) -> Option<u64> {
     Some(kilobytes.parse::<u64>().ok()? * 1024)
 }
 
+/// Adds up `utime` and `stime` in the kernel's `stat` of a process, which counts hundredths of a second.
+fn parse_processor_time(stat: &str) -> Option<Duration> {
+    // The program's name may contain spaces.
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    let mut ticks = after_name.split(' ').skip(11).map(str::parse::<u64>);
+    Some(Duration::from_millis(
+        10 * (ticks.next()?.ok()? + ticks.next()?.ok()?),
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,5 +281,15 @@ mod tests {
         let id = process.child.as_ref().unwrap().id();
         drop(process);
         assert!(!Path::new(&format!("/proc/{id}")).exists());
+    }
+
+    #[test]
+    fn processor_time_is_parsed_from_the_kernels_stat() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194304 90 0 0 0 120 30 5 6 20 0";
+        assert_eq!(
+            parse_processor_time(stat),
+            Some(Duration::from_millis(1_500))
+        );
+        assert_eq!(parse_processor_time("7 (a) S 1"), None);
     }
 }

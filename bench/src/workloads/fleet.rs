@@ -145,9 +145,8 @@ pub(super) fn record_responses(
 
 /// Connects an nsqd and registers its names one by one, like nsqd.
 async fn connect_nsqd(address: SocketAddr, number: usize) -> Result<(Session, Responses)> {
-    let (mut responses, host) = (Responses::default(), host_name(number));
-    let opening = Session::open_from(source_address(number), address, &host);
-    let mut session = responses.open(opening).await?;
+    let mut responses = Responses::default();
+    let mut session = responses.open(open_session(address, number)).await?;
     for line in register_commands(REGISTRY_SIZE) {
         responses.send(&mut session, &line).await?;
     }
@@ -172,7 +171,7 @@ async fn connect_fleet(context: &mut ScenarioContext<'_>, nsqds: usize) -> Resul
     Ok(sessions)
 }
 
-async fn wait_until_listed(address: SocketAddr, path: &str, nsqds: usize) -> Result<()> {
+pub(super) async fn wait_until_listed(address: SocketAddr, path: &str, nsqds: usize) -> Result<()> {
     let what = format!("{address} to list {nsqds} nsqds");
     wait_for_lookup(&what, address, path, |count| count >= nsqds).await
 }
@@ -293,14 +292,23 @@ pub(super) async fn run_stop(context: &mut ScenarioContext<'_>, nsqds: usize) ->
     Ok(())
 }
 
-/// Each nsqd has an address of its own, where the system has enough. Members do not visit nsqds that share one.
-fn source_address(number: usize) -> Ipv4Addr {
-    let offset = if cfg!(target_os = "linux") { number } else { 0 };
-    Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + offset as u32)
-}
-
-fn host_name(number: usize) -> String {
-    format!("nsqd-{number}.example.org")
+/// Opens a session of the nsqd with this number.
+pub(super) async fn open_session(lookupd: SocketAddr, number: usize) -> Result<Session> {
+    // Each nsqd has an address of its own, where the system has enough. Members do not visit nsqds that share one.
+    let own = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + number as u32);
+    let source = if cfg!(target_os = "linux") {
+        own
+    } else {
+        Ipv4Addr::LOCALHOST
+    };
+    // Its broadcast address is no name, which members would ask the name server for after each refused visit.
+    Session::open_from(
+        source,
+        lookupd,
+        &own.to_string(),
+        &format!("nsqd-{number}.example.org"),
+    )
+    .await
 }
 
 /// A lookup of the topic that each nsqd registers last.

@@ -222,7 +222,7 @@ pub(super) async fn wait_for_lookup(
 }
 
 /// Counts the producers in a response.
-fn count_producers(response: &[u8]) -> usize {
+pub(super) fn count_producers(response: &[u8]) -> usize {
     let key = b"\"broadcast_address\"";
     response
         .windows(key.len())
