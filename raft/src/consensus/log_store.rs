@@ -373,6 +373,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .and_then(|point| self.wal.purge(index, &point))
             .map_err(|error| storage_error(ErrorVerb::Delete, error))?;
         self.recent.lock().purge(index);
+        self.read_state.record_purge(index);
         let Some((purge_guard, hold, durable)) = held else {
             self.durable_index.record_purge(index);
             return Ok(());
@@ -734,5 +735,16 @@ mod tests {
         log.read_state.raise_commit_index(5);
         log.truncate(log_id(6)).await.unwrap();
         log.truncate(log_id(5)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn reads_do_not_wait_for_a_membership_that_a_snapshot_has_replaced() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        log.read_state.record_membership_entry(5);
+        for (purged, expected) in [(4, 5), (5, 0)] {
+            log.purge(log_id(purged)).await.unwrap();
+            assert_eq!(log.read_state.membership_index(), expected);
+        }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! openraft's metrics show the same state slightly later, and in that gap a deposed leader could serve a read.
 
+use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -43,7 +44,7 @@ impl ReadState {
         *self.vote_changed_at.lock()
     }
 
-    /// The index of the last membership entry in the log; 0 if there is none, or it was truncated.
+    /// The index of the last membership entry in the log; 0 if there is none, or it was truncated or purged.
     pub(crate) fn membership_index(&self) -> u64 {
         self.membership_index.load(Ordering::Acquire)
     }
@@ -77,11 +78,21 @@ impl ReadState {
 
     /// Forgets a membership entry that a truncation at `from` removed. Only a follower truncates.
     pub(crate) fn record_truncation(&self, from: u64) {
+        self.forget_membership_entry(from..);
+    }
+
+    /// Forgets a membership entry that a purge removed. A leader's snapshot can replace an entry that was never committed,
+    /// without a truncation. The view never shows that membership again, so reads would wait for it for ever.
+    pub(crate) fn record_purge(&self, up_to: u64) {
+        self.forget_membership_entry(..=up_to);
+    }
+
+    fn forget_membership_entry(&self, removed: impl RangeBounds<u64>) {
         // Fails if there is nothing to forget.
         let _ = self
             .membership_index
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |index| {
-                (index >= from).then_some(0)
+                removed.contains(&index).then_some(0)
             });
     }
 

@@ -7,7 +7,7 @@ use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND, name};
 use crate::network::address;
 use crate::operator::REMOVED_ERROR;
-use crate::properties::HEALTH_DELAY;
+use crate::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use crate::repairs::Replacement;
 
 /// Announces the member of one host at the address of the same or another host.
@@ -211,4 +211,37 @@ fn the_next_leader_completes_a_removal_that_its_log_shows() {
             assert!(!world.voters.contains(&leaving));
         });
     }
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_leader_whose_undecided_change_a_snapshot_has_replaced_can_lead_again() {
+    play_idle(|world, leader, followers @ [a, _]| {
+        let _undecided = world.request_change(leader, add(3, 3));
+        world.run_until(|world| world.status_of(leader).members.len() == 4);
+        let index = world.last_log_index(leader);
+        world.pause(leader);
+        for host in followers {
+            world.crash(host);
+            world.start_with(host, |config| config.snapshot_count = 5);
+        }
+        world.require_writes(&followers, RECOVERY_TIMEOUT);
+        for number in 0..40 {
+            world.commit(a, &create_topic(&format!("t{number}")));
+            world.run_for(100);
+        }
+        world.run_until(|world| {
+            followers
+                .iter()
+                .all(|host| world.status_of(*host).purged_index > index)
+        });
+
+        world.repair(leader);
+        world.require_same_state();
+        world.run_for(HEALTH_DELAY);
+        world.transfer_leadership(a, leader);
+        world.run_until(|world| world.leader().is_some_and(|(host, _)| host == leader));
+        world.require_writes(&[leader], RECOVERY_TIMEOUT);
+        assert!(world.confirms_read(leader));
+    });
 }
