@@ -219,12 +219,7 @@ impl Owner {
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
             return waiting.condition.verdict_if_uncommitted();
         };
-        if let Some(others) = producer.waiters.get_mut(&waiting.condition) {
-            others.retain(|other| *other != ticket);
-            if others.is_empty() {
-                producer.waiters.remove(&waiting.condition);
-            }
-        }
+        producer.remove_waiter(&waiting.condition, ticket);
         if let WaitCondition::Claim(name) = &waiting.condition
             && self.sessions.get(&waiting.session).is_some()
         {
