@@ -2,7 +2,7 @@ use_machines
 needs nsqd nsq_tail
 secure_cluster
 
-with_nsqd() { execute "$host" install -m 755 "$nsqd" /usr/local/bin/; }
+with_nsqd() { execute "$host" install /dev/stdin /usr/local/bin/nsqd < <(cat "$nsqd"); }
 listed_at() { curl -sf "$1:4161/lookup?topic=$2" | grep -o '"broadcast_address":"[^"]*' | cut -d '"' -f 4 | sort | xargs; }
 lists() { [ "$(listed_at "$1" "$2")" = "${*:3}" ]; }
 # The messages wait in the channel, so the time limit ends only the consumer of a channel that has missed some.
