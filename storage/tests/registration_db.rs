@@ -976,3 +976,24 @@ fn an_nsqd_with_only_a_vacant_attachment_is_listed_last() {
     fixture.apply_accepted(1, vacate("h1", fixture.now));
     assert_eq!(fixture.producers("orders").unwrap(), ["h2", "h1"]);
 }
+
+#[test]
+fn a_late_close_spares_a_newer_vacant_attachment_only_after_a_late_attach() {
+    for (is_attach_late, listed) in [(false, &[][..]), (true, &["h1"])] {
+        let mut fixture = Fixture::new();
+        let closed_at = fixture.now;
+        if !is_attach_late {
+            fixture.attach(1, "h1");
+        }
+        fixture.now += 60_000;
+        fixture.register(&[2], "h1", ORDERS);
+        fixture.apply_accepted(2, vacate("h1", fixture.now));
+        if is_attach_late {
+            // This erases the close at member 2.
+            fixture.apply_accepted(1, attach("h1", closed_at));
+        }
+        fixture.apply_accepted(1, detach("h1", closed_at));
+        fixture.expire_all();
+        assert_eq!(fixture.producers("orders").unwrap(), listed);
+    }
+}
