@@ -173,17 +173,30 @@ impl PeerConnection {
         })
     }
 
-    /// Pings the follower until it responds. openraft sends no heartbeats to a follower that needs a snapshot.
-    async fn wait_until_reachable(&self) {
+    /// Pings the follower until it responds, or this leadership ends. openraft sends no heartbeats to a follower that
+    /// needs a snapshot.
+    async fn wait_until_reachable(&self, leadership: Vote) {
         let peers = &self.network.peers;
         let ping = || peers.call(self.target, &self.node, StateHashRequest, RPC_TIMEOUT);
-        while ping().await.is_err() {
+        while self.network.later_vote(leadership) == Ok(None) && ping().await.is_err() {
             tokio::time::sleep(PING_INTERVAL).await;
         }
     }
 }
 
 impl Network {
+    /// The stored vote, if it has ended this leadership. Fails while the vote is being replaced. Nothing may be sent
+    /// unless the result is `Ok(None)`.
+    ///
+    /// openraft's replication tasks outlive their leadership, and read the log by index. They would send the next
+    /// leader's entries as their own, and heartbeats that keep a follower from voting. Such a task ends when it gets the
+    /// later vote as a response. After a failure, it waits for a command that never comes.
+    fn later_vote(&self, leadership: Vote) -> Result<Option<Vote>, Unreachable> {
+        let stored = self.read_state.vote();
+        let stored = stored.ok_or_else(|| no_response("this member no longer leads"))?;
+        Ok((stored.leader_id > leadership.leader_id).then_some(stored))
+    }
+
     /// Creates a function that makes AppendEntries calls, which outlive openraft's own deadline.
     fn append_sender(&self, target: MemberId, node: &PeerNode) -> Arc<SendAppend<AppendError>> {
         let (network, node) = (self.clone(), node.clone());
@@ -205,6 +218,10 @@ impl Network {
         node: &PeerNode,
         request: AppendRequest,
     ) -> Result<AppendResponse, AppendError> {
+        // The entries were read before this check, and the vote changes before another leader replaces any of them.
+        if let Some(vote) = self.later_vote(request.vote)? {
+            return Ok(AppendResponse::HigherVote(vote));
+        }
         let is_heartbeat = request.entries.is_empty();
         let timeout = if is_heartbeat {
             heartbeat_timeout(self.heartbeat_interval)
@@ -348,6 +365,9 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         while self.network.step_down.is_stepping_down() {
             tokio::time::sleep(REPLICATION_BACKOFF).await;
         }
+        if let Some(vote) = self.network.later_vote(rpc.vote)? {
+            return Ok(InstallSnapshotResponse { vote });
+        }
         let (peers, vote, sent) = (&self.network.peers, rpc.vote, Instant::now());
         let mut response: InstallSnapshotResponse<MemberId> =
             call(peers, self.target, &self.node, rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
@@ -375,12 +395,12 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let mut cancel = Box::pin(cancel);
         tokio::select! {
             closed = &mut cancel => return Err(closed.into()),
-            () = self.wait_until_reachable() => {}
+            () = self.wait_until_reachable(vote) => {}
             () = tokio::time::sleep(OPEN_SNAPSHOT_TTL) => {
                 drop(snapshot);
                 tokio::select! {
                     closed = &mut cancel => return Err(closed.into()),
-                    () = self.wait_until_reachable() => {}
+                    () = self.wait_until_reachable(vote) => {}
                 }
                 return Err(no_response("the follower was unreachable until now").into());
             }
@@ -444,8 +464,8 @@ mod tests {
     use crate::consensus::fixtures::{blank_entry, heartbeat, log_id};
     use crate::peer::message::{RemoteError, Request, Response, StateHashResponse};
     use crate::tests::fixtures::{
-        covers_watermark, empty_verifier, fake_peers, fake_peers_of, node, relearned_identity, run,
-        verify_new_process,
+        covers_watermark, empty_verifier, fake_peers, fake_peers_of, is_pending, node,
+        relearned_identity, run, verify_new_process,
     };
 
     /// The commit indexes that have reached member 2.
@@ -467,7 +487,18 @@ mod tests {
             read_signals: ReadSignals::default(),
             step_down: Arc::default(),
         };
+        network.read_state.set_vote(Some(Vote::new_committed(1, 1)));
         network.new_client(2, &node(2)).await
+    }
+
+    fn first_chunk() -> InstallSnapshotRequest<TypeConfig> {
+        InstallSnapshotRequest {
+            vote: Vote::new_committed(1, 1),
+            meta: Default::default(),
+            offset: 0,
+            data: vec![0],
+            done: false,
+        }
     }
 
     /// Connects to a follower whose syncs take this long.
@@ -557,21 +588,45 @@ mod tests {
             let read_state = network.read_state.clone();
             let mut with_entry = heartbeat(7);
             with_entry.entries.push(blank_entry(8));
-            // Member 2 ends its lease by acknowledging an entry of this term. The others expire.
-            for (holder, term, waits) in [(2, 1, false), (3, 1, true), (2, 2, true)] {
+            // Member 2 ends its lease by acknowledging an entry. That of member 3 expires.
+            for (holder, waits) in [(2, false), (3, true)] {
                 let started_at = Instant::now();
-                read_state.set_vote(Some(Vote::new_committed(term, 1)));
                 assert!(read_state.leases().grant(holder, 6, started_at));
                 let mut connection = network.new_client(2, &node(2)).await;
                 for request in [with_entry.clone(), heartbeat(7)] {
                     connection.append_entries(request, option()).await.unwrap();
                 }
                 let has_waited = !started_at.elapsed().is_zero();
-                assert_eq!(has_waited, waits, "{holder}, term {term}");
+                assert_eq!(has_waited, waits, "{holder}");
                 tokio::time::sleep(TEST_HEARTBEAT_INTERVAL).await;
                 let announced = std::mem::take(&mut *announced.lock());
                 assert_eq!(announced, [None, Some(7)]);
             }
+        });
+    }
+
+    #[test]
+    fn a_response_that_arrives_after_its_leadership_ends_no_lease() {
+        run(async {
+            let sync = TEST_HEARTBEAT_INTERVAL;
+            let (mut connection, _) = follower(9, sync).await;
+            let read_state = connection.network.read_state.clone();
+            let mut request = heartbeat(0);
+            request.entries.push(blank_entry(8));
+            let lead_again = async {
+                tokio::time::sleep(sync - Duration::from_millis(1)).await;
+                read_state.set_vote(Some(Vote::new_committed(3, 1)));
+                assert!(read_state.leases().grant(2, 6, Instant::now()));
+            };
+            let (response, ()) =
+                tokio::join!(connection.append_entries(request, option()), lead_again);
+            assert_eq!(response.unwrap(), AppendResponse::Success);
+            assert!(
+                read_state
+                    .leases()
+                    .entry_blocked_until(7, Instant::now())
+                    .is_some()
+            );
         });
     }
 
@@ -612,20 +667,35 @@ mod tests {
     }
 
     #[test]
+    fn a_former_leader_sends_no_entries_heartbeats_chunks_or_pings() {
+        run(async {
+            let peers = fake_peers(|_, request| async move { panic!("{request:?}") });
+            let PeerConnection { mut network, .. } = connect(peers, 9).await;
+            let mut with_entry = heartbeat(7);
+            with_entry.entries.push(blank_entry(8));
+            for stored in [None, Some(Vote::new(1, 3)), Some(Vote::new_committed(3, 2))] {
+                network.read_state.set_vote(stored);
+                let mut connection = network.new_client(2, &node(2)).await;
+                for request in [heartbeat(7), with_entry.clone()] {
+                    let response = connection.append_entries(request, option()).await;
+                    assert_eq!(response.ok(), stored.map(AppendResponse::HigherVote));
+                }
+                let response = connection.install_snapshot(first_chunk(), option()).await;
+                assert_eq!(response.ok().map(|response| response.vote), stored);
+                let pings = connection.wait_until_reachable(with_entry.vote);
+                assert!(!is_pending(pings));
+            }
+        });
+    }
+
+    #[test]
     fn a_snapshot_pauses_while_the_leader_is_silent_and_counts_as_contact() {
         run(async {
             let (mut connection, _) = follower(7, Duration::ZERO).await;
             let network = connection.network.clone();
-            let chunk = InstallSnapshotRequest {
-                vote: Vote::new_committed(1, 1),
-                meta: Default::default(),
-                offset: 0,
-                data: vec![0],
-                done: false,
-            };
             let contacts = network.peers.contacts().clone();
             network.step_down.begin();
-            let mut sent = std::pin::pin!(connection.install_snapshot(chunk, option()));
+            let mut sent = std::pin::pin!(connection.install_snapshot(first_chunk(), option()));
             let early = tokio::time::timeout(Duration::from_secs(3), &mut sent);
             early.await.unwrap_err();
             assert_eq!(contacts.last(2).last_ack, None);
@@ -783,15 +853,8 @@ mod tests {
                 let vote = Vote::new_committed(5, 1);
                 Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote }))
             });
-            let chunk = InstallSnapshotRequest {
-                vote: Vote::new_committed(1, 1),
-                meta: Default::default(),
-                offset: 0,
-                data: vec![0],
-                done: false,
-            };
             let mut connection = connect(peers, 9).await;
-            let response = connection.install_snapshot(chunk, option()).await;
+            let response = connection.install_snapshot(first_chunk(), option()).await;
             assert_eq!(response.unwrap().vote, Vote::new(5, 2));
         });
     }

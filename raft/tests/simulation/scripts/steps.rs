@@ -1,10 +1,12 @@
 //! Provides the steps that the scripts of several topics share.
 
+use std::time::Duration;
+
 use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle};
 use raftlookupd_storage::event::Event;
 
 use super::play;
-use crate::context::{HostId, name, now};
+use crate::context::{HostId, Time, name, now};
 use crate::network::address;
 use crate::properties::RECOVERY_TIMEOUT;
 use crate::world::{CLIENT_TIMEOUT, World};
@@ -49,6 +51,14 @@ impl World {
             assert!(now() < deadline, "{event:?} at {}: {error}", name(host));
             self.run_for(100);
         }
+    }
+
+    /// Whether a member acknowledges a write within this time.
+    pub fn commits_within(&mut self, host: HostId, topic: &str, timeout: Time) -> bool {
+        let (event, timeout) = (create_topic(topic), Duration::from_millis(timeout));
+        self.call(host, |node| async move {
+            node.write(event, None, timeout).await.is_ok()
+        })
     }
 
     /// Whether a member confirms a linearizable read.

@@ -1,0 +1,70 @@
+//! Plays histories that would split the log if a member acted on a write before it is durable, or on a leadership
+//! that has ended.
+
+use super::membership::add;
+use super::steps::{create_topic, play_idle};
+use crate::context::{HostId, SECOND};
+use crate::disk::Space;
+use crate::faults::LinkFault;
+use crate::world::World;
+
+/// The host of the first member that is added to a cluster of three.
+const NEW: HostId = 3;
+
+impl World {
+    /// Keeps the followers from storing entries. They still respond, so their leader keeps appending.
+    fn stop_storing(&mut self, followers: [HostId; 2]) {
+        for host in followers {
+            self.fill_disk(host, Space::Full);
+        }
+        self.run_for(2 * SECOND);
+    }
+
+    /// Appends an announcement that is never committed, and waits until its request has ended. Returns its index.
+    fn append_lost_announcement(&mut self, leader: HostId) -> u64 {
+        let members = self.status_of(leader).members.len();
+        let response = self.request_change(leader, add(5, 5));
+        self.run_until(|world| world.status_of(leader).members.len() > members);
+        let index = self.last_log_index(leader);
+        self.wait_for(response).unwrap().unwrap_err();
+        index
+    }
+}
+
+/// The learner has a write that is never committed, and the announcement after it is withheld. If the former leader
+/// sent the entry that replaces that announcement, the learner's log would seem to match the next leader's.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_deposed_leader_does_not_send_its_successors_entries() {
+    play_idle(|world, former, followers @ [other, _]| {
+        world.change(former, add(NEW, NEW)).unwrap();
+        world.start(NEW);
+        world.run_until(|world| world.inspect(NEW, |_| ()).is_some());
+        // With this disk, it stays a learner.
+        world.slow_disk(NEW, 700);
+        for host in followers {
+            world.break_link_both_ways(host, NEW, LinkFault::Block);
+        }
+        world.run_for(8 * SECOND);
+        world.stop_storing(followers);
+        assert!(!world.commits_within(former, "lost", SECOND));
+        let announcement = world.append_lost_announcement(former);
+        assert_eq!(world.last_log_index(NEW), announcement - 1);
+
+        for host in followers {
+            world.fill_disk(host, Space::Plenty);
+            world.break_link_both_ways(host, former, LinkFault::Block);
+        }
+        while world.status_of(other).applied_index <= announcement {
+            world.commit(other, &create_topic("kept"));
+        }
+        world.repair(former);
+        world.run_until(|world| world.has_topic(former, "kept"));
+        world.run_for(2 * SECOND);
+        assert_eq!(world.last_log_index(NEW), announcement - 1);
+
+        world.repair(NEW);
+        world.run_until(|world| world.has_topic(NEW, "kept"));
+        assert!(!world.has_topic(NEW, "lost"));
+    });
+}
