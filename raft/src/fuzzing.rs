@@ -70,7 +70,7 @@ fn judge(request: &Request) {
     let _ = match request {
         Request::AppendEntries(request) => check_vote(&request.vote, 1, 3)
             .and_then(|()| check_entries(request, applied, |_| applied)),
-        Request::InstallSnapshot(request) => check_snapshot(&request.meta, applied),
+        Request::InstallSnapshot(request) => check_snapshot(&request.meta, &request.vote, applied),
         Request::Vote(request) => check_vote(&request.vote, 1, 3),
         _ => Ok(()),
     };

@@ -29,6 +29,8 @@ pub(crate) enum InvalidMessage {
     ConflictsWithApplied { index: u64, term: u64 },
     #[error("entry {index} of the message does not follow the entry before it")]
     Gap { index: u64 },
+    #[error("entry {index} of the message was written by a later leader than its sender")]
+    FromLaterLeader { index: u64 },
 }
 
 impl InvalidMessage {
@@ -63,8 +65,8 @@ pub(crate) fn applied_range(request: &AppendRequest, applied: Option<LogId>) -> 
     start..end.min(applied.map_or(0, |id| id.index))
 }
 
-/// Checks that the entries are consecutive, and consistent with the applied log. `log_id_at` returns the log id at an
-/// index, unless the entry is purged.
+/// Checks that the entries are consecutive, consistent with the applied log, and not of a later leader than their
+/// sender. `log_id_at` returns the log id at an index, unless the entry is purged.
 pub(crate) fn check_entries(
     request: &AppendRequest,
     applied: Option<LogId>,
@@ -78,10 +80,14 @@ pub(crate) fn check_entries(
         }
         before = Some(index);
     }
+    let log_ids = request.prev_log_id.into_iter().chain(entries);
+    for id in log_ids.clone() {
+        check_author(id, &request.vote)?;
+    }
     let Some(applied) = applied else {
         return Ok(());
     };
-    for id in request.prev_log_id.into_iter().chain(entries) {
+    for id in log_ids {
         let is_consistent = match id.index.cmp(&applied.index) {
             std::cmp::Ordering::Greater => id.leader_id.term >= applied.leader_id.term,
             std::cmp::Ordering::Equal => id == applied,
@@ -98,12 +104,17 @@ pub(crate) fn check_entries(
     Ok(())
 }
 
-/// Checks the position of a snapshot against the applied log.
+/// Checks the position of a snapshot against its sender's vote and the applied log.
 pub(crate) fn check_snapshot(
     meta: &SnapshotMeta,
+    vote: &Vote,
     applied: Option<LogId>,
 ) -> Result<(), InvalidMessage> {
-    let (Some(last), Some(applied)) = (meta.last_log_id, applied) else {
+    let Some(last) = meta.last_log_id else {
+        return Ok(());
+    };
+    check_author(last, vote)?;
+    let Some(applied) = applied else {
         return Ok(());
     };
     let ahead = last.index > applied.index;
@@ -117,6 +128,14 @@ pub(crate) fn check_snapshot(
     } else {
         Ok(())
     }
+}
+
+/// Up to 0.14.0, a deposed leader can send its successor's entries as if they followed its own.
+fn check_author(id: LogId, sender: &Vote) -> Result<(), InvalidMessage> {
+    if id.leader_id > sender.leader_id {
+        return Err(InvalidMessage::FromLaterLeader { index: id.index });
+    }
+    Ok(())
 }
 
 fn contradiction(id: LogId) -> InvalidMessage {
@@ -133,6 +152,10 @@ mod tests {
     use crate::types::{Entry, LeaderId};
     use openraft::EntryPayload;
 
+    fn sender() -> Vote {
+        Vote::new_committed(9, 1)
+    }
+
     fn id(term: u64, index: u64) -> LogId {
         LogId::new(LeaderId::new(term, 1), index)
     }
@@ -143,6 +166,7 @@ mod tests {
             payload: EntryPayload::Blank,
         });
         AppendRequest {
+            vote: sender(),
             prev_log_id: prev,
             entries: entries.collect(),
             ..heartbeat(0)
@@ -211,13 +235,31 @@ mod tests {
     }
 
     #[test]
+    fn nothing_of_a_later_leader_than_the_sender_is_accepted() {
+        // Within a term, the higher node id is the later leader.
+        for (term, node_id, is_later) in [(8, 2, false), (9, 1, false), (9, 2, true), (10, 1, true)]
+        {
+            let last = LogId::new(LeaderId::new(term, node_id), 8);
+            let meta = SnapshotMeta {
+                last_log_id: Some(last),
+                ..SnapshotMeta::default()
+            };
+            let expected = is_later.then_some(InvalidMessage::FromLaterLeader { index: 8 });
+            for request in [request(Some(id(3, 7)), &[last]), request(Some(last), &[])] {
+                assert_eq!(check_entries(&request, None, |_| None).err(), expected);
+            }
+            assert_eq!(check_snapshot(&meta, &sender(), None).err(), expected);
+        }
+    }
+
+    #[test]
     fn snapshots_must_match_the_applied_log() {
         let check = |last| {
             let meta = SnapshotMeta {
                 last_log_id: Some(last),
                 ..SnapshotMeta::default()
             };
-            check_snapshot(&meta, Some(id(3, 7))).is_ok()
+            check_snapshot(&meta, &sender(), Some(id(3, 7))).is_ok()
         };
         assert!(check(id(3, 7)) && check(id(3, 9)) && check(id(4, 9)) && check(id(1, 5)));
         assert!(!check(id(2, 7)) && !check(id(2, 9)) && !check(id(4, 5)));
