@@ -15,6 +15,7 @@ use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::{RaftLog, StoredVote};
+use tokio::sync::oneshot;
 
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
@@ -351,9 +352,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
+    /// Waits for the disk. Otherwise, a snapshot that follows could survive a crash beside the entries that it has
+    /// replaced, and the next start would take its membership from them.
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        let (sender, synced) = oneshot::channel();
+        // The WAL writes in order, so an empty append is durable after the truncation.
         self.remove_from(log_id.index)
-            .map_err(|error| storage_error(ErrorVerb::Delete, error))
+            .and_then(|()| self.wal.append(Vec::new(), |done| drop(sender.send(done))))
+            .map_err(|error| storage_error(ErrorVerb::Delete, error))?;
+        let synced = synced.await.map_err(std::io::Error::other).flatten();
+        Ok(synced.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?)
     }
 
     /// openraft requests the purge while the snapshot that replaces the entries is still being installed. This call
@@ -580,6 +588,19 @@ mod tests {
         hold.release();
         assert!(waits, "the entry counts as durable before its sync");
         durable.wait_until_durable(1).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_truncation_returns_when_it_is_durable() {
+        let (_dir, store) = temp_store();
+        let mut log = LogStore::new(store.log());
+        (0..3).for_each(|index| append_blank(&log, index));
+        let hold = store.log().hold_writes();
+        let mut truncated = std::pin::pin!(log.truncate(log_id(1)));
+        let waits = is_pending(truncated.as_mut());
+        hold.release();
+        assert!(waits, "the truncation has returned before it was written");
+        truncated.await.unwrap();
     }
 
     #[tokio::test]

@@ -24,6 +24,12 @@ impl World {
         self.crash(host);
     }
 
+    /// Like [`cut_power`](Self::cut_power), but chance keeps none of the unsynced changes.
+    pub fn reset_machine(&mut self, host: HostId) {
+        self.hosts[host].file_system.cut_power_losing_all_unsynced();
+        self.cut_power(host);
+    }
+
     /// Cuts the power during a sync, after this many others. If that takes a second, cuts it then.
     pub fn cut_power_during_sync(&mut self, host: HostId, earlier_syncs: u64) {
         self.hosts[host].file_system.cut_power_after(earlier_syncs);

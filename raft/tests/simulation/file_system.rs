@@ -50,7 +50,7 @@ struct State {
 /// Never used again for another file, at least on tmpfs and APFS.
 type Inode = u64;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Image {
     files: BTreeMap<Inode, Contents>,
     directories: BTreeMap<Inode, BTreeMap<OsString, Entry>>,
@@ -101,6 +101,12 @@ impl FileSystem {
 
     pub fn cut_power(&self) {
         self.0.lock().cut_power();
+    }
+
+    /// A power failure that nothing survives which was not synced.
+    pub fn cut_power_losing_all_unsynced(&self) {
+        let state = &mut *self.0.lock();
+        state.at_power_failure = Some(state.synced.clone());
     }
 
     pub fn has_power(&self) -> bool {

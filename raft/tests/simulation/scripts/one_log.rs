@@ -68,3 +68,40 @@ fn a_deposed_leader_does_not_send_its_successors_entries() {
         assert!(!world.has_topic(NEW, "lost"));
     });
 }
+
+/// The snapshot ends inside a tail that was never committed. If the tail survived the reset beside the snapshot, the next
+/// start would take its members from the tail's last entry.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_tail_that_a_snapshot_has_replaced_does_not_survive_a_reset() {
+    play_idle(|world, former, followers @ [other, _]| {
+        world.stop_storing(followers);
+        let common = world.last_log_index(other);
+        while world.last_log_index(former) < common + 16 {
+            assert!(!world.commits_within(former, "lost", SECOND));
+        }
+        let announcement = world.append_lost_announcement(former);
+        world.crash(former);
+
+        for host in followers {
+            world.fill_disk(host, Space::Plenty);
+            world.start_with(host, |config| config.snapshot_count = 2);
+        }
+        let is_purged = |world: &World, host| world.status_of(host).purged_index > common + 1;
+        world.commit(other, &create_topic("kept"));
+        while !followers.iter().all(|host| is_purged(world, *host)) {
+            world.commit(other, &create_topic("kept"));
+            world.run_for(200);
+        }
+        let snapshot = world.leader().unwrap().1.snapshot_index;
+        assert!(snapshot < announcement, "the tail is too short");
+
+        world.repair(former);
+        world.run_until(|world| world.has_topic(former, "kept"));
+        world.reset_machine(former);
+        followers.into_iter().for_each(|host| world.pause(host));
+        world.repair(former);
+        world.run_until(|world| world.has_topic(former, "kept"));
+        assert_eq!(world.status_of(former).members.len(), 3);
+    });
+}
