@@ -6,7 +6,8 @@
 //!
 //! - a follower's acknowledgement of entries or of a snapshot (`RpcHandler`),
 //! - a leader's announcement that entries are committed (`network`),
-//! - the application of entries, and with it every acknowledgement to clients (`state_machine`).
+//! - the application of entries, and with it every acknowledgement to clients (`state_machine`),
+//! - the next membership entry (`membership::changes`).
 //!
 //! openraft may count the leader's own copy too early, but nothing is announced before that copy is durable (compare
 //! the thesis, 10.2.1). As a consequence, a leader that crashed may have lost entries that its followers have. It must

@@ -322,6 +322,21 @@ fn a_committed_write_is_not_acknowledged_before_it_is_applied() {
 }
 
 #[test]
+fn only_the_second_entry_of_a_joint_change_waits_for_the_disk() {
+    run_in_real_time(async {
+        let fixture = Fixture::start_as_leader().await;
+        let hold = fixture.store.log().hold_writes();
+        // The first call writes the joint configuration. Once that call is dropped, the second writes the next entry.
+        for last_index in [2, 3] {
+            let change = fixture.raft.change_membership([1, 2], true);
+            timeout(LEASE_DURATION, change).await.unwrap_err();
+            assert_eq!(fixture.store.log().last_index(), Some(last_index));
+        }
+        hold.release();
+    });
+}
+
+#[test]
 fn the_stored_vote_is_at_least_each_granted_vote() {
     run_in_real_time(async {
         let fixture = Fixture::start(Vote::new(1, 2)).await;

@@ -128,6 +128,7 @@ impl MembershipCoordinator {
     }
 
     async fn add_learner(&self, id: MemberId, node: PeerNode) -> RpcResult<()> {
+        self.check_membership_is_committed()?;
         let added = self.raft.add_learner(id, node, false);
         to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, added).await)
     }
@@ -282,13 +283,26 @@ impl MembershipCoordinator {
         change: ChangeMembers<MemberId, PeerNode>,
         retains_learners: bool,
     ) -> RpcResult<()> {
-        // Until this leader has committed an entry, a change of an earlier leader that it has never seen can still win,
-        // and the quorums of the two changes need not overlap. openraft 0.9 does not check this.
+        self.check_membership_is_committed()?;
+        // openraft writes the second entry of a joint change by itself, but only after the first one is applied.
+        let changed = self.raft.change_membership(change, retains_learners);
+        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
+    }
+
+    /// Checks that this leader's newest membership is durable at a quorum, so that no earlier one can still win. The
+    /// quorums of an earlier membership and of the next one need not overlap.
+    fn check_membership_is_committed(&self) -> RpcResult<()> {
+        // Until this leader has committed an entry, a change of an earlier leader that it has never seen can still win.
+        // openraft 0.9 does not check this.
         if !self.read_index_client.has_committed_as_leader() {
             return Err(RemoteError::NotLeader);
         }
-        let changed = self.raft.change_membership(change, retains_learners);
-        to_rpc_result(tokio::time::timeout(CHANGE_TIMEOUT, changed).await)
+        // openraft does check this, but counts the leader's copy before it is durable.
+        let read_state = &self.leadership_transfer.read_state;
+        if read_state.membership_index() > read_state.commit_index() {
+            return Err(RemoteError::NotLeader);
+        }
+        Ok(())
     }
 
     /// Applies an operator's change. After [`RemoteError::NotLeader`], the outcome is unknown: either nothing was done,

@@ -2,8 +2,8 @@
 //! that has ended.
 
 use super::membership::add;
-use super::steps::{create_topic, play_idle};
-use crate::context::{HostId, SECOND};
+use super::steps::{act_as, create_topic, play_idle};
+use crate::context::{FOREVER, HostId, SECOND};
 use crate::disk::Space;
 use crate::faults::LinkFault;
 use crate::world::World;
@@ -12,6 +12,17 @@ use crate::world::World;
 const NEW: HostId = 3;
 
 impl World {
+    /// Runs until a member has appended its next membership entry, which is much larger than the others of an idle cluster.
+    fn run_until_membership_entry(&mut self, host: HostId) {
+        loop {
+            let before = self.status_of(host).log_bytes;
+            self.run_until(|world| world.status_of(host).log_bytes > before);
+            if self.status_of(host).log_bytes > before + 100 {
+                return;
+            }
+        }
+    }
+
     /// Keeps the followers from storing entries. They still respond, so their leader keeps appending.
     fn stop_storing(&mut self, followers: [HostId; 2]) {
         for host in followers {
@@ -29,6 +40,40 @@ impl World {
         self.wait_for(response).unwrap().unwrap_err();
         index
     }
+}
+
+/// Only the leader's memory and one follower have the joint configuration. If the leader completed the change, that
+/// follower and the new machine would be a quorum, and so would the leader and the old machine after a reset.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_replacement_does_not_go_on_before_the_leader_has_its_first_entry_on_disk() {
+    play_idle(|world, leader, [follower, old]| {
+        world.crash(old);
+        world.run_for(4 * SECOND);
+        let mut hosts = [0, 1, 2];
+        hosts[old] = NEW;
+        world.start_with(NEW, move |config| act_as(config, old, hosts));
+        // The first entry admits the learner.
+        world.run_until_membership_entry(leader);
+        world.run_until_membership_entry(leader);
+        world.slow_disk(leader, FOREVER);
+        world.run_for(15 * SECOND);
+
+        world.reset_machine(leader);
+        world.run_for(3 * SECOND);
+        let has_new_pair_committed = world.commits_within(follower, "new", SECOND);
+        world.pause(follower);
+        world.pause(NEW);
+        world.repair(leader);
+        world.repair(old);
+        world.run_for(6 * SECOND);
+        let has_old_pair_committed = world.commits_within(leader, "old", SECOND);
+        assert!(
+            has_old_pair_committed,
+            "two of three voters accept no write"
+        );
+        assert!(!has_new_pair_committed, "both pairs have accepted a write");
+    });
 }
 
 /// The learner has a write that is never committed, and the announcement after it is withheld. If the former leader
