@@ -319,6 +319,11 @@ impl MembershipCoordinator {
         if !self.read_index_client.confirm_leadership().await {
             return Err(RemoteError::NotLeader);
         }
+        // The view also shows an undecided entry, which may be that of an earlier attempt of this very change. A
+        // transfer does not depend on it, and may be the way out if that entry waits for this leader's disk.
+        if !matches!(change, MembershipChange::TransferLeader { .. }) {
+            self.check_membership_is_committed()?;
+        }
         match change {
             MembershipChange::Add { name, address } => self.announce(name, address).await,
             MembershipChange::Remove { member, force } => self.remove(&member, force).await,

@@ -12,6 +12,9 @@ use super::world::World;
 
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
 
+/// The time that the program allows for a change.
+pub const HTTP_CHANGE_TIMEOUT: Time = 15 * SECOND;
+
 pub const REMOVED_ERROR: &str = "this member was removed from the cluster";
 
 pub type Response = Receiver<Result<AffectedMember, Error>>;
@@ -73,10 +76,19 @@ impl World {
     }
 
     pub fn request_change(&self, at: HostId, change: MembershipChange) -> Option<Response> {
+        self.request_change_within(at, change, CHANGE_TIMEOUT)
+    }
+
+    pub fn request_change_within(
+        &self,
+        at: HostId,
+        change: MembershipChange,
+        timeout: Time,
+    ) -> Option<Response> {
         self.request(at, |node| async move {
             tracing::info!("cluster {change}");
             let result = node
-                .change_membership(change.clone(), Duration::from_millis(CHANGE_TIMEOUT))
+                .change_membership(change.clone(), Duration::from_millis(timeout))
                 .await;
             tracing::info!("cluster {change}: {result:?}");
             result

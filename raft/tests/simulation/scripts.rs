@@ -16,6 +16,7 @@ mod safety;
 mod startup;
 mod steps;
 mod time;
+mod true_results;
 mod writes;
 
 use std::time::Duration;

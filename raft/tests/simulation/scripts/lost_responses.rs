@@ -1,14 +1,12 @@
 //! Plays histories in which the leader's response to a forwarded change is lost. The change is made once, and is not
 //! reported as refused.
 
-use std::time::Duration;
-
 use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
 
 use super::membership::{add, move_to, remove};
 use super::steps::play_idle;
 use crate::context::{HostId, SECOND, Time, name};
-use crate::operator::{REMOVED_ERROR, Response};
+use crate::operator::{HTTP_CHANGE_TIMEOUT, REMOVED_ERROR, Response};
 use crate::world::World;
 
 /// Longer than the age at which the leader refuses a request.
@@ -21,10 +19,7 @@ impl World {
     /// Requests a change at a follower, and runs until the leader has written the first entry for it.
     fn lose_response(&mut self, at: HostId, change: MembershipChange) -> Option<Response> {
         let (leader, status) = self.leader().unwrap();
-        let response = self.request(at, |node| async move {
-            node.change_membership(change, Duration::from_secs(15))
-                .await
-        });
+        let response = self.request_change_within(at, change, HTTP_CHANGE_TIMEOUT);
         self.run_until(|world| world.last_log_index(leader) > status.last_log_index);
         self.network.lose_responses(at, leader);
         response
