@@ -153,7 +153,7 @@ impl LeaderMonitor {
         let Ok(_changing) = lock.await else {
             return HANDOVER_RETRY_INTERVAL;
         };
-        match self.transfer.transfer(self.transfer.cluster(), None).await {
+        match self.transfer.hand_over().await {
             Ok(_) => tracing::info!("transferred leadership: {reason}"),
             Err(error @ TransferError::NoTransferee) => tracing::debug!(%error, "{reason}"),
             Err(error) => {

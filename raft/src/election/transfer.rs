@@ -125,21 +125,28 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Transfers leadership to the named member, or else to the best one. Returns when another member leads.
+    /// Transfers leadership to the best member. Returns when another member leads.
+    pub(crate) async fn hand_over(&self) -> Result<MemberId, TransferError> {
+        self.transfer(self.cluster(), None, || ()).await
+    }
+
+    /// Transfers leadership to the named member, or else to the best one. Returns when another member leads. Calls
+    /// `on_step_down` at the moment from which the transfer can take effect, even if this call fails or is dropped.
     pub(crate) async fn transfer(
         &self,
         cluster: Cluster,
         named: Option<MemberId>,
+        on_step_down: impl FnOnce(),
     ) -> Result<MemberId, TransferError> {
         let search = self.search(cluster);
         let Some(named) = named else {
             let best = search.choose().await.ok_or(TransferError::NoTransferee)?;
-            return self.transfer_to(best).await;
+            return self.transfer_to(best, on_step_down).await;
         };
         // Nothing has paused yet, so a refusal costs nothing.
         let unfit = |reason| TransferError::Unfit(self.view.name(named), reason);
         search.check(named).await.map_err(unfit)?;
-        match self.transfer_to(named).await? {
+        match self.transfer_to(named, on_step_down).await? {
             leader if leader == named => Ok(named),
             other => Err(TransferError::OtherElected(
                 self.view.name(named),
@@ -149,7 +156,11 @@ impl LeadershipTransfer {
     }
 
     /// Returns the new leader, which is usually the transferee.
-    async fn transfer_to(&self, transferee: MemberId) -> Result<MemberId, TransferError> {
+    async fn transfer_to(
+        &self,
+        transferee: MemberId,
+        on_step_down: impl FnOnce(),
+    ) -> Result<MemberId, TransferError> {
         let name = self.view.name(transferee);
         self.wait_for_lease().await;
         // The guard also resumes if the caller is cancelled.
@@ -160,6 +171,7 @@ impl LeadershipTransfer {
             return Err(TransferError::Lagging(name));
         }
         tracing::info!(heir = name, "transferring leadership");
+        on_step_down();
         let timeout = self.leader_lease + ELECTION_TIMEOUT;
         if self.step_down_and_wait(Some(transferee), timeout).await {
             Ok(self.view.leader().unwrap_or(transferee))
@@ -265,7 +277,7 @@ pub(crate) async fn transfer_before_shutdown(transfer: &LeadershipTransfer) {
             }
         };
         let result = tokio::select! {
-            result = transfer.transfer_to(transferee) => result,
+            result = transfer.transfer_to(transferee, || ()) => result,
             () = became_unavailable => continue,
         };
         let Err(transfer_error) = result else { return };

@@ -3,6 +3,7 @@
 
 mod guard;
 mod interrupted;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use tokio::time::error::Elapsed;
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::election::transfer::{LeadershipTransfer, TransferError};
+use crate::election::transfer::LeadershipTransfer;
+use crate::fitness::Replication;
 use crate::fitness::quorum::TOO_DISTANT;
-use crate::fitness::{MAX_QUORUM_AGE, Replication};
 use crate::health::{LinkError, human_duration};
 use crate::member_choice::find_member_id;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
@@ -33,6 +34,7 @@ use crate::read::barrier::ReadIndexClient;
 use crate::timing::{CHANGE_LOCK_TIMEOUT, CHANGE_TIMEOUT, CONNECT_AND_RPC_TIMEOUT, RPC_TIMEOUT};
 use crate::types::{PeerNode, Raft, TypeConfig};
 use crate::write::proposer::Proposer;
+use transfer::UndecidedTransfer;
 
 /// The leader's side of membership changes.
 pub(crate) struct MembershipCoordinator {
@@ -47,6 +49,7 @@ pub(crate) struct MembershipCoordinator {
     pub(crate) reports: Arc<Reports>,
     pub(crate) read_index_client: Arc<ReadIndexClient>,
     pub(crate) change_lock: Arc<Mutex<()>>,
+    pub(crate) undecided_transfer: UndecidedTransfer,
     /// Whether this member listens for connections from other members.
     pub(crate) is_listening: bool,
 }
@@ -455,6 +458,9 @@ impl MembershipCoordinator {
     async fn remove(&self, member: &str, force: bool) -> RpcResult<AffectedMember> {
         let (id, node) = find_member(&self.view.nodes(), member)?;
         let name = node.name.clone();
+        if id == self.view.own_id() {
+            self.check_transfer_is_decided()?;
+        }
         self.complete_interrupted_change().await?;
         if !self.view.is_member(id) {
             return Ok(AffectedMember { id, name });
@@ -476,15 +482,11 @@ impl MembershipCoordinator {
             })?;
         }
         if id == self.view.own_id() {
-            return Err(
-                match self.leadership_transfer.transfer(cluster, None).await {
-                    // The next leader will remove this member.
-                    Ok(_) => RemoteError::NotLeader,
-                    Err(error) => RemoteError::Rejected(format!(
-                        "{name} is the leader, and cannot transfer leadership: {error}"
-                    )),
-                },
-            );
+            let refusal =
+                |error| format!("{name} is the leader, and cannot transfer leadership: {error}");
+            self.transfer_on_request(cluster, None, refusal).await?;
+            // The next leader will remove this member.
+            return Err(RemoteError::NotLeader);
         }
         if self.view.voters().contains(&id) {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
@@ -497,32 +499,6 @@ impl MembershipCoordinator {
         if let Err(error) = self.peers.call(id, &node, RemovalNotice, RPC_TIMEOUT).await {
             tracing::debug!(name, %error, "could not notify the removed member");
         }
-        Ok(AffectedMember { id, name })
-    }
-
-    async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
-        let members = self.view.nodes();
-        let to = to.map(|member| find_member(&members, member)).transpose()?;
-        if let Some((id, PeerNode { name, .. })) = to.clone()
-            && id == self.view.own_id()
-        {
-            return Ok(AffectedMember { id, name });
-        }
-        let cluster = match self.measure().await {
-            // The leader's own disk may be the reason why it should go.
-            Err(_) if self.view.leads_with_quorum(MAX_QUORUM_AGE) => {
-                self.leadership_transfer.cluster()
-            }
-            measured => measured?,
-        };
-        let named = to.map(|(id, _)| id);
-        let result = self.leadership_transfer.transfer(cluster, named).await;
-        let id = result.map_err(|error| match error {
-            // A refusal would say that nothing has changed. This makes the caller ask the new leader.
-            TransferError::OtherElected(..) => RemoteError::NotLeader,
-            error => RemoteError::Rejected(error.to_string()),
-        })?;
-        let name = self.view.name(id);
         Ok(AffectedMember { id, name })
     }
 }

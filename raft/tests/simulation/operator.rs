@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftlookupd_raft::{AffectedMember, Error, MembershipChange, Status};
+use raftlookupd_raft::{
+    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, Status,
+};
 use tokio::sync::oneshot::Receiver;
 
 use super::context::{HostId, SECOND, Time, name, now};
@@ -13,7 +15,7 @@ use super::world::World;
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
 
 /// The time that the program allows for a change.
-pub const HTTP_CHANGE_TIMEOUT: Time = 15 * SECOND;
+pub const HTTP_CHANGE_TIMEOUT: Time = MEMBERSHIP_REQUEST_TIMEOUT.as_millis() as Time;
 
 pub const REMOVED_ERROR: &str = "this member was removed from the cluster";
 

@@ -1,12 +1,13 @@
 //! Shows and changes the membership: /cluster/members, add, remove, move, transfer-leader.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use axum::extract::State;
 use raftlookupd_raft::health::Role;
 use raftlookupd_raft::member_choice::find_member_id;
-use raftlookupd_raft::{AffectedMember, MembershipChange, NodeHandle, ReplicationProgress};
+use raftlookupd_raft::{
+    AffectedMember, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, NodeHandle, ReplicationProgress,
+};
 
 use crate::api::{ChangedMember, Member, Members};
 use crate::config::parse_member_name;
@@ -17,10 +18,6 @@ use crate::http::query::QueryParams;
 use crate::http::response::ApiResponse;
 use crate::http::{AppState, SharedState};
 use crate::net::address::check_host_port;
-
-/// Time after which the outcome of a change is reported as unknown, or as not started. Allows for an election, and for
-/// sending the last entries to a new leader.
-const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The same limit as in the handshake between members.
 const MAX_MEMBER_NAME_LEN: usize = 255;
@@ -123,7 +120,7 @@ pub(in crate::http) async fn change_membership(
             requester.record_before(&node, &command).await;
         }
         let changed = node
-            .change_membership(change, MEMBERSHIP_CHANGE_TIMEOUT)
+            .change_membership(change, MEMBERSHIP_REQUEST_TIMEOUT)
             .await?;
         if !removes_itself {
             requester.record(&node, &command);

@@ -44,11 +44,11 @@ impl MembershipCoordinator {
         if let Some(change) = self.view.joint_voters() {
             if !change.new.contains(&self.view.own_id()) {
                 // A leader cannot remove itself, so the next leader completes the change (compare the thesis, 4.2.2).
-                let transfer = &self.leadership_transfer;
-                let result = transfer.transfer(transfer.cluster(), None).await;
-                let transfer_error = result
-                    .map_err(|transfer_error| RemoteError::Rejected(transfer_error.to_string()));
-                return transfer_error.and(Err(RemoteError::NotLeader));
+                if let Err(error) = self.leadership_transfer.hand_over().await {
+                    tracing::debug!(%error, "could not hand over to a leader that can complete the change");
+                }
+                // This is no refusal, since the change can still take effect.
+                return Err(RemoteError::NotLeader);
             }
             // A voter only loses its vote when it is removed or replaced.
             to_remove.extend(change.old.difference(&change.new));

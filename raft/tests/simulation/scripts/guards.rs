@@ -123,11 +123,8 @@ fn a_transfer_without_an_election_is_no_success() {
         for (from, to) in [(a, leader), (b, leader), (a, b), (b, a)] {
             world.block(from, to);
         }
-        let error = world.wait_for(response).unwrap().unwrap_err();
-        assert!(
-            error.to_string().contains("was not elected in time"),
-            "{error}"
-        );
+        let result = world.wait_for(response).unwrap();
+        assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     });
 }
 

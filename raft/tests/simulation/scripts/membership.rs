@@ -26,6 +26,11 @@ pub fn remove(host: HostId, force: bool) -> MembershipChange {
     MembershipChange::Remove { member, force }
 }
 
+pub fn transfer_to(host: HostId) -> MembershipChange {
+    let to = Some(name(host));
+    MembershipChange::TransferLeader { to }
+}
+
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_member_joins_only_once_it_is_announced() {

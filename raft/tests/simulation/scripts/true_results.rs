@@ -1,18 +1,37 @@
 //! Plays histories in which a membership request is undecided for long. It may succeed only once it is committed, and
 //! may be refused only if it can no longer take effect.
 
-use raftlookupd_raft::{AffectedMember, Error};
+use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
 
-use super::membership::{add, move_to};
+use super::membership::{add, move_to, remove, transfer_to};
+use super::play;
 use super::steps::play_idle;
-use crate::context::FOREVER;
-use crate::operator::{HTTP_CHANGE_TIMEOUT, Response};
+use crate::context::{FOREVER, HostId, SECOND, Time};
+use crate::operator::{HTTP_CHANGE_TIMEOUT, REMOVED_ERROR, Response};
 use crate::world::World;
 
 impl World {
     fn final_result(&mut self, response: Option<Response>) -> Result<AffectedMember, Error> {
         self.run_for(HTTP_CHANGE_TIMEOUT);
         self.wait_for(response).unwrap()
+    }
+
+    /// Requests a change that makes the leader hand over to the only other voter. The disk of that voter hangs after it
+    /// has passed the leader's measurement, so it cannot store its own vote.
+    fn hang_during_transfer(
+        &mut self,
+        [leader, transferee]: [HostId; 2],
+        change: MembershipChange,
+        duration: Time,
+    ) -> Option<Response> {
+        self.is_idle = true;
+        self.run_for(100);
+        let index = self.last_log_index(leader);
+        let response = self.request_change_within(leader, change, HTTP_CHANGE_TIMEOUT);
+        self.run_until(|world| world.status_of(leader).applied_index > index);
+        self.slow_disk(transferee, FOREVER);
+        self.run_for(duration);
+        response
     }
 }
 
@@ -29,4 +48,45 @@ fn a_change_that_no_disk_has_stored_is_no_success() {
             assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
         });
     }
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_transfer_whose_election_is_late_is_not_refused() {
+    for is_removal in [false, true] {
+        play(|world, leader, [transferee]| {
+            let change = if is_removal {
+                remove(leader, false)
+            } else {
+                transfer_to(transferee)
+            };
+            world.hosts[leader].expected_error = Some(REMOVED_ERROR);
+            world.min_voters = 1;
+            let response = world.hang_during_transfer([leader, transferee], change, 4 * SECOND);
+            assert!(response.as_ref().unwrap().is_empty(), "it has a result");
+            world.repair(transferee);
+            world.run_until(|world| world.leader().is_some());
+            // A member that removes itself may exit before it responds.
+            let result = world.wait_for(response);
+            assert!(!matches!(result, Some(Err(_))), "{result:?}");
+        });
+    }
+}
+
+/// Each transfer pauses writes for seconds, so the retries of one request must not start another.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_transfer_that_nobody_has_won_is_repeated_only_by_the_next_request() {
+    play(|world, leader, [transferee]| {
+        let (change, term) = (transfer_to(transferee), world.term(leader));
+        let response = world.hang_during_transfer([leader, transferee], change.clone(), 3 * SECOND);
+        world.reset_machine(transferee);
+        world.repair(transferee);
+        let result = world.final_result(response);
+        assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
+        assert_eq!(world.leader_and_term(), (leader, term));
+
+        world.change(leader, change).unwrap();
+        assert_eq!(world.leader_and_term(), (transferee, term + 1));
+    });
 }
