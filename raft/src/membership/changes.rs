@@ -232,15 +232,20 @@ impl MembershipCoordinator {
         leaving.retain(|id, _| replaced.contains(id));
         self.check_instances_are_gone(leaving.values().collect())
             .await?;
-        let mut voters = &self.view.voters() - replaced;
-        voters.insert(id);
         let cluster = self.measure().await?;
+        // The measurement has committed all earlier entries. They may record the removal of this learner, which exits
+        // when it learns of that.
+        if self.half_removed_members().contains(&id) {
+            return Err(RemoteError::Rejected("it is being removed".into()));
+        }
         if !cluster.working.contains(&id) {
             let timeout = human_duration(self.view.store_timeout());
             return Err(RemoteError::Rejected(format!(
                 "it has not stored a new log entry within {timeout}"
             )));
         }
+        let mut voters = &self.view.voters() - replaced;
+        voters.insert(id);
         self.check_change(&cluster, &voters)
             .map_err(|harm| RemoteError::Rejected(format!("with this member, {harm}")))?;
         self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;

@@ -64,7 +64,7 @@ impl MembershipCoordinator {
     }
 
     /// Learners whose removal is recorded in the registry, but that are still in the membership.
-    fn half_removed_members(&self) -> BTreeSet<MemberId> {
+    pub(super) fn half_removed_members(&self) -> BTreeSet<MemberId> {
         let (members, voters) = (self.view.nodes(), self.view.voters());
         let others = members.into_keys().filter(|id| !voters.contains(id));
         self.state.read(|db| {

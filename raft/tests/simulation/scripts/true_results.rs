@@ -6,8 +6,9 @@ use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
 use super::membership::{add, move_to, remove, transfer_to};
 use super::play;
 use super::steps::play_idle;
-use crate::context::{FOREVER, HostId, SECOND, Time};
+use crate::context::{FOREVER, HostId, SECOND, Time, between};
 use crate::operator::{HTTP_CHANGE_TIMEOUT, REMOVED_ERROR, Response};
+use crate::properties::HEALTH_DELAY;
 use crate::world::World;
 
 impl World {
@@ -88,5 +89,34 @@ fn a_transfer_that_nobody_has_won_is_repeated_only_by_the_next_request() {
 
         world.change(leader, change).unwrap();
         assert_eq!(world.leader_and_term(), (transferee, term + 1));
+    });
+}
+
+/// The member is a learner already, and asks for its promotion while the record of its removal waits for the disks. The
+/// guard's measurement then commits that record.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_member_whose_removal_is_in_the_log_is_not_promoted() {
+    play(|world, leader, [leaving, others @ ..]: [_; 3]| {
+        world.is_idle = true;
+        world.run_for(100);
+        // The measurement and the two entries that change the voters come first.
+        let record = world.last_log_index(leader) + 4;
+        world.remove(leader, leaving);
+        world.run_until(|world| world.last_log_index(leader) >= record);
+        for host in others {
+            world.slow_disk(host, FOREVER);
+        }
+        world.run_for(between(8 * SECOND..=10 * SECOND));
+        // The request for the promotion has just been repeated.
+        let index = world.last_log_index(leader);
+        world.run_until(|world| world.last_log_index(leader) > index);
+        others.into_iter().for_each(|host| world.repair(host));
+        for _ in 0..2 * SECOND {
+            world.tick();
+            assert_eq!(world.count_voters(leader), 3);
+        }
+        world.require_recovery(HEALTH_DELAY);
+        assert!(!world.voters.contains(&leaving));
     });
 }
