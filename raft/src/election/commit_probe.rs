@@ -116,7 +116,8 @@ impl CommitProbe {
                 acks.clear();
                 continue;
             }
-            tokio::time::sleep_until(next).await;
+            // While the disk hangs, `next` lies as far ahead as the hang has lasted.
+            tokio::time::sleep_until(next.min(end)).await;
             if Instant::now() >= end {
                 return count;
             }
@@ -127,5 +128,29 @@ impl CommitProbe {
     /// Acknowledges a probe entry after the time that an fsync would take.
     pub(crate) async fn acknowledge(&self) {
         tokio::time::sleep(self.durable_index.sync_time()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::message::Response;
+    use crate::tests::fixtures::{FakeMetrics, fake_peers, run};
+
+    #[test]
+    fn a_probe_ends_on_time_however_long_the_disk_has_hung() {
+        run(async {
+            let metrics = FakeMetrics::new(&[&[1, 2, 3]], Some(1));
+            let probe = CommitProbe {
+                view: metrics.view(),
+                peers: fake_peers(|_, _| async { Response::ProbeEntry(()) }),
+                durable_index: DurableIndex::new(0),
+            };
+            let _never_synced = probe.durable_index.record_written(0);
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            let (started_at, duration) = (Instant::now(), Duration::from_millis(500));
+            assert_eq!(probe.run(duration).await, 0);
+            assert_eq!(started_at.elapsed(), duration);
+        });
     }
 }

@@ -13,6 +13,7 @@ mod membership;
 mod one_log;
 mod regions;
 mod safety;
+mod second_incident;
 mod startup;
 mod steps;
 mod time;

@@ -1,0 +1,21 @@
+//! Plays the same incident twice at one process, which must be replaced as quickly the second time.
+
+use super::membership::transfer_to;
+use super::{STEP_DOWN_RECOVERY_TIMEOUT, play};
+use crate::context::{FOREVER, SECOND};
+use crate::properties::HEALTH_DELAY;
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_leader_whose_disk_hangs_again_is_replaced_again() {
+    play(|world, ill, followers: [_; 2]| {
+        // A long hang must not lengthen any wait of the next leadership.
+        for duration in [65 * SECOND, 0] {
+            world.change(ill, transfer_to(ill)).unwrap();
+            world.slow_disk(ill, FOREVER);
+            world.require_writes(&followers, STEP_DOWN_RECOVERY_TIMEOUT);
+            world.run_for(duration);
+            world.require_recovery(HEALTH_DELAY);
+        }
+    });
+}
