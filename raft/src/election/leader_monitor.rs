@@ -57,7 +57,7 @@ impl LeaderMonitor {
         let warnings = LogRateLimiter::default();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if !view.is_leader() || step_down.is_stepping_down() {
+            if !self.transfer.is_leader() || step_down.is_stepping_down() {
                 // The check starts over with each leadership, so that followers have time to get in contact.
                 check = LeaderCheck::new(Instant::now());
                 continue;
@@ -75,7 +75,7 @@ impl LeaderMonitor {
                     let faster = self
                         .find_faster_voter(duration)
                         .await
-                        .filter(|_| view.is_leader());
+                        .filter(|_| self.transfer.is_leader());
                     let Some(PeerNode { name, .. }) = faster.and_then(|id| view.node(id)) else {
                         continue;
                     };

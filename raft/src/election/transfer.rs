@@ -100,6 +100,12 @@ impl Drop for TransferGuard<'_> {
 }
 
 impl LeadershipTransfer {
+    /// Whether this member leads under its stored vote. The view names a replaced leader until it has stored its next
+    /// vote, which takes as long as its disk hangs.
+    pub(super) fn is_leader(&self) -> bool {
+        self.view.is_leader() && self.read_state.vote().is_some()
+    }
+
     /// The cluster without a measurement, in which the members that call this one count as working. A leader that is
     /// stopping or ill cannot wait for a commit, and may be the cause of missing acknowledgements.
     pub(crate) fn cluster(&self) -> Cluster {
@@ -245,6 +251,10 @@ impl LeadershipTransfer {
 
     /// Stops sending entries, and tells all members so.
     async fn announce_step_down(&self, transferee: Option<MemberId>) {
+        // This member may have been replaced while it was choosing the transferee.
+        if !self.is_leader() {
+            return;
+        }
         if let Some(transferee) = transferee {
             self.view.contacts().record_transfer(transferee);
         }

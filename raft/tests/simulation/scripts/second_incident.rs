@@ -19,3 +19,19 @@ fn a_leader_whose_disk_hangs_again_is_replaced_again() {
         }
     });
 }
+
+/// It cannot store its vote for the successor, so its view still names it as the leader.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_replaced_leader_whose_disk_still_hangs_announces_no_transfer() {
+    play(|world, ill, followers: [_; 2]| {
+        world.slow_disk(ill, FOREVER);
+        world.require_writes(&followers, STEP_DOWN_RECOVERY_TIMEOUT);
+        for _ in 0..40 {
+            world.run_for(500);
+            for host in followers {
+                assert!(!world.health(host).unwrap().is_handing_over);
+            }
+        }
+    });
+}
