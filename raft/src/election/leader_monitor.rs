@@ -55,14 +55,21 @@ impl LeaderMonitor {
         let (mut check, mut next_handover_at) = (LeaderCheck::new(Instant::now()), Instant::now());
         // While the cluster has no quorum, its leader may step down every few seconds.
         let warnings = LogRateLimiter::default();
+        // Whether this leader has stepped down since its links became poor, and no other voter could win.
+        let mut is_kept = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if !self.transfer.is_leader() || step_down.is_stepping_down() {
+            let is_leader = self.transfer.is_leader();
+            let has_poor_links = is_leader && view.are_others_better_connected();
+            // Another step-down would only pause writes again. But the next incident is judged afresh.
+            is_kept &= has_poor_links && step_down.has_low_priority();
+            if !is_leader || step_down.is_stepping_down() {
                 // The check starts over with each leadership, so that followers have time to get in contact.
                 check = LeaderCheck::new(Instant::now());
                 continue;
             }
-            let action = check.next_action(&self.state(next_handover_at));
+            let action =
+                check.next_action(&self.state(next_handover_at, has_poor_links && !is_kept));
             let (reason, successor) = match action {
                 LeaderAction::Stay => continue,
                 LeaderAction::HandOver(reason) => {
@@ -96,6 +103,7 @@ impl LeaderMonitor {
                 is_replaced = self.transfer.step_down(successor) => is_replaced,
                 () = self.wait_until_best_connected(), if action.ends_once_best_connected() => false,
             };
+            is_kept = !is_replaced;
             if !is_replaced && is_logged {
                 tracing::warn!("no other member has taken over: continuing as leader");
             }
@@ -112,7 +120,7 @@ impl LeaderMonitor {
         }
     }
 
-    fn state(&self, next_handover_at: Instant) -> LeaderState {
+    fn state(&self, next_handover_at: Instant, has_poor_links: bool) -> LeaderState {
         let view = &self.view;
         let jitter = |id| {
             let recent = view.contacts().recent_round_trips(id, JITTER_PERIOD);
@@ -123,9 +131,6 @@ impl LeaderMonitor {
         } else {
             Some(Reason::AcceptsNoWrites)
         };
-        // A leader with a low priority has stepped down recently, and no other voter could win.
-        let has_poor_links =
-            !self.transfer.step_down.has_low_priority() && view.are_others_better_connected();
         LeaderState {
             own_id: view.own_id(),
             leader_lease: self.transfer.leader_lease,

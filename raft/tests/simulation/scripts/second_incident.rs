@@ -3,6 +3,7 @@
 use super::membership::transfer_to;
 use super::{STEP_DOWN_RECOVERY_TIMEOUT, play};
 use crate::context::{FOREVER, SECOND};
+use crate::faults::LinkFault;
 use crate::properties::HEALTH_DELAY;
 
 #[test]
@@ -32,6 +33,24 @@ fn a_replaced_leader_whose_disk_still_hangs_announces_no_transfer() {
             for host in followers {
                 assert!(!world.health(host).unwrap().is_handing_over);
             }
+        }
+    });
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_leader_whose_links_break_again_is_replaced_again() {
+    play(|world, ill, followers @ [restarted, _]: [_; 2]| {
+        for _ in 0..2 {
+            world.change(ill, transfer_to(ill)).unwrap();
+            world.run_for(4 * SECOND);
+            for host in followers {
+                world.break_link_both_ways(ill, host, LinkFault::NoNewConnections);
+            }
+            world.crash(restarted);
+            world.start(restarted);
+            world.require_writes(&[restarted], HEALTH_DELAY);
+            world.require_recovery(HEALTH_DELAY);
         }
     });
 }
