@@ -86,8 +86,9 @@ impl OwnAlarms {
             }
             return;
         };
-        let problem = alarm.raised_by(&self.name).summary;
-        if self.alarm_log_limiter.allows(&problem) {
+        // The text is no key, because it may contain a duration that keeps growing.
+        if self.alarm_log_limiter.allows(alarm.kind()) {
+            let problem = alarm.raised_by(&self.name).summary;
             tracing::error!(alarm = alarm.kind(), problem, "an alarm is raised");
         }
         self.raised_alarms.lock().insert(source, alarm);
@@ -116,5 +117,35 @@ impl OwnAlarms {
             }
             (_, was_slow) => was_slow,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::tests::fixtures::{resource_limits, run};
+
+    #[test]
+    fn an_alarm_whose_text_changes_is_logged_once() {
+        static LINES: AtomicUsize = AtomicUsize::new(0);
+        let count_line = || {
+            LINES.fetch_add(1, Ordering::Relaxed);
+            std::io::sink()
+        };
+        let logger = tracing_subscriber::fmt().with_writer(count_line).finish();
+        run(async {
+            let (limits, files) = (resource_limits(0), UnusableFiles::default());
+            let alarms = OwnAlarms::new("m1".into(), limits, Box::new(|| None), files);
+            let _logger = tracing::subscriber::set_default(logger);
+            let raise = |alarm| alarms.set(AlarmSource::SelfCheck, Some(alarm));
+            for seconds in 1..=3 {
+                raise(Alarm::WritesFail(format!("a sync takes {seconds} s")));
+            }
+            assert_eq!(LINES.load(Ordering::Relaxed), 1);
+            raise(Alarm::ReadsFail("no response".into()));
+            assert_eq!(LINES.load(Ordering::Relaxed), 2, "another kind");
+        });
     }
 }
