@@ -323,7 +323,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(None);
         };
         let committed: Option<LogId> = decode("a commit point", &bytes).map_err(read)?;
-        // Entries may have been truncated or lost since: never claim more than the log has.
+        // Entries may have been truncated or lost since: never claim more than the log has. This minimum is safe only
+        // because the WAL has written the commit position after all entries that it covers.
         Ok(committed.min(self.last_log_id().map_err(read)?))
     }
 

@@ -131,9 +131,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl PeerConnection {
-    /// Caps the request's commit index at what is durable on this leader and not held back by a read lease. A heartbeat
-    /// waits for the cap to rise, since openraft sends it to announce a commit. It does not wait long, because
-    /// followers must still hear from a leader whose disk is slow.
+    /// Announces openraft's commit index only once it is durable on this leader and not held back by a read lease, and
+    /// until then repeats the last one that was announced. A heartbeat waits for that, since openraft sends it to
+    /// announce a commit. It does not wait long, because followers must still hear from a leader whose disk is slow.
+    ///
+    /// **Never announce `min(commit index, durable index)` instead.** That can be an entry of an earlier leader, which
+    /// a quorum has on disk, but which another leader can still replace (Raft paper, figure 8). Only an entry of this
+    /// leader that is durable at a quorum commits the entries before it.
     async fn cap_commit_index(&mut self, request: &mut AppendRequest) -> Result<(), AppendError> {
         let Some(committed) = request.leader_commit else {
             return Ok(());
