@@ -51,7 +51,8 @@ impl Unconfirmed {
                  recover --set-aside --data-path=DIR, and start it again"
             }
             _ => {
-                "Start the members that are down. If they are lost for good, stop all members, and run raftlookupd \
+                "Do not restart this member: it could forget that it was restored. Start the members that are down, \
+                 first the one with the newest data. If they are lost for good, stop all members, and run raftlookupd \
                  recover at the member with the newest data"
             }
         }
