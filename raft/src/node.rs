@@ -22,6 +22,7 @@ pub(crate) mod uncommitted_disconnects;
 
 use std::sync::Arc;
 
+use raftlookupd_storage::checkpoint::CheckpointStore;
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::RaftLog;
 use tokio::sync::watch;
@@ -79,6 +80,7 @@ pub(crate) struct Node {
     pub(crate) log_store: LogStore,
     pub(crate) wal: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
+    pub(crate) tables: CheckpointStore,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) resource_limits: Arc<ResourceLimits>,
     pub(crate) uncommitted_disconnects: Arc<UncommittedDisconnects>,

@@ -8,6 +8,10 @@
 //! Writes are not synced unless a function says so, and sled's files are expendable: whatever a crash loses or damages
 //! is rebuilt from a snapshot file and the log. So installing a snapshot simply replaces the files. To take a snapshot,
 //! the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected in the meantime.
+//!
+//! After a [shortage](Error::is_shortage) of disk space, memory or file descriptors, sled accepts no further writes. The
+//! tables are then *given up*: they are closed, and no changes are collected until they are rewritten from memory. Their
+//! files stay until then, because a start on a full disk can load them, but could not write new ones.
 
 pub(crate) mod expendable;
 pub(crate) mod sled_engine;
@@ -15,6 +19,7 @@ mod table;
 mod topic_blocks;
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,11 +79,19 @@ struct Inner {
     write_finished: Condvar,
     /// Whether a snapshot that is being written should be abandoned.
     is_stopping: AtomicBool,
+    /// Whether a shortage has closed the tables. It can be read while `state` is locked for a write to the disk.
+    is_given_up: AtomicBool,
 }
 
-struct CheckpointState {
+struct OpenTables {
     engine: Engine,
     table: RegistryTable,
+}
+
+#[derive(Default)]
+struct CheckpointState {
+    /// `None` while the tables are given up.
+    open: Option<OpenTables>,
     /// `None` if nothing was applied since the last write.
     dirty: Option<DirtySet>,
     /// Whether the table is frozen: nothing is written.
@@ -101,31 +114,46 @@ pub struct Checkpoint {
     pub(crate) size_bytes: u64,
 }
 
-impl CheckpointState {
+impl OpenTables {
     /// Opens or creates the tables in the gate's data path.
-    fn open(gate: &WriteGate) -> Result<CheckpointState> {
+    fn open(gate: &WriteGate) -> Result<OpenTables> {
         let engine = Engine::open(gate)?;
         let data_path = gate.data_path();
         let table = catch_corruption(data_path, || RegistryTable::open(&engine, data_path))?;
-        Ok(CheckpointState {
-            engine,
-            table,
-            dirty: None,
-            is_frozen: false,
-            is_writing: false,
-            shrinkable_since: None,
-        })
+        Ok(OpenTables { engine, table })
+    }
+}
+
+impl CheckpointState {
+    fn tables(&mut self) -> Result<&mut OpenTables> {
+        let open = self.open.as_mut();
+        open.ok_or_else(|| Error::invariant("tables that were given up are used"))
+    }
+
+    /// Whether changes may be written now.
+    fn is_writable(&self) -> bool {
+        self.open.is_some() && !self.is_frozen
+    }
+
+    /// Closes the tables, and drops the collected changes.
+    fn close(&mut self) {
+        (self.open, self.dirty, self.shrinkable_since) = (None, None, None);
     }
 }
 
 impl CheckpointStore {
     /// Opens or creates the tables in the gate's data path.
     pub(crate) fn open(gate: &WriteGate) -> Result<CheckpointStore> {
+        let state = CheckpointState {
+            open: Some(OpenTables::open(gate)?),
+            ..CheckpointState::default()
+        };
         Ok(CheckpointStore(Arc::new(Inner {
             gate: gate.clone(),
-            state: Mutex::new(CheckpointState::open(gate)?),
+            state: Mutex::new(state),
             write_finished: Condvar::new(),
             is_stopping: AtomicBool::new(false),
+            is_given_up: AtomicBool::new(false),
         })))
     }
 
@@ -133,10 +161,15 @@ impl CheckpointStore {
     pub(crate) fn reset(&self, remove_dir: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let gate = &self.0.gate;
         let mut state = self.0.lock_when_idle();
-        // The old tables are still open. sled uses file names only while it opens, so it cannot
+        // Another handle may keep the old tables open. sled uses file names only while it opens, so it cannot
         // interfere with the new ones.
-        remove_dir(gate.data_path())?;
-        *state = CheckpointState::open(gate)?;
+        let removed = remove_dir(gate.data_path());
+        self.0.give_up_if_short(&mut state, removed)?;
+        // The space of removed files becomes free only when they are closed.
+        state.close();
+        let opened = OpenTables::open(gate);
+        state.open = Some(self.0.discard_if_short(&mut state, opened)?);
+        self.0.is_given_up.store(false, Ordering::Release);
         Ok(())
     }
 
@@ -147,7 +180,7 @@ impl CheckpointStore {
     pub fn load(&self) -> Result<Option<Checkpoint>> {
         let mut state = self.0.lock_when_idle();
         let data_path = self.0.data_path();
-        let table = &mut state.table;
+        let table = &mut state.tables()?.table;
         catch_corruption(data_path, || {
             let head = table.read_head(data_path);
             let Some(head) = head.map_err(|error| to_corruption(data_path, error))? else {
@@ -190,6 +223,10 @@ impl CheckpointStore {
         applied_state: &[u8],
     ) -> bool {
         let mut state = self.0.state.lock();
+        if state.open.is_none() {
+            // The rewrite takes everything from the registry.
+            return false;
+        }
         let is_frozen = state.is_frozen;
         let dirty = state.dirty.get_or_insert_default();
         dirty.record(changes, applied_state);
@@ -198,31 +235,33 @@ impl CheckpointStore {
 
     /// Takes the collected changes and the last applied state for a [write](BatchWrite), during which further changes
     /// may be collected. `db` is the registry last passed to [`record_changes`](Self::record_changes), unchanged since.
-    /// Returns `None` if there is nothing to write, or the tables are frozen. Waits for the previous write to finish.
+    /// Returns `None` if there is nothing to write, or the tables are frozen or given up. Waits for the previous write to
+    /// finish.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the tables are damaged. The changes will never reach the tables, so the caller must
-    /// [replace](Self::replace_damaged) the tables. [`Error::Io`] if they cannot be read or written; the member must
-    /// stop then.
+    /// [replace](Self::replace_damaged) the tables. A shortage gives the tables up. After any other [`Error::Io`], the
+    /// member must stop.
     pub fn begin_write(&self, db: &RegistrationDb) -> Result<Option<BatchWrite>> {
         let mut state = self.0.lock_when_idle();
-        if state.is_frozen {
+        if !state.is_writable() {
             return Ok(None);
         }
-        let batch = self.0.take_batch(&mut state, db);
-        let Some(batch) = close_if_failed(&self.0.gate, batch)? else {
+        let batch = close_if_failed(&self.0.gate, self.0.take_batch(&mut state, db));
+        let Some(batch) = self.0.give_up_if_short(&mut state, batch)? else {
             return Ok(None);
         };
+        let rows = state.tables()?.table.rows.clone();
         state.is_writing = true;
         Ok(Some(BatchWrite {
             store: self.clone(),
-            rows: state.table.rows.clone(),
+            rows,
             batch: Some(batch),
         }))
     }
 
-    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. `db` is
-    /// as for [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`.
+    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen, or given
+    /// up. `db` is as for [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`.
     ///
     /// # Errors
     /// As [`begin_write`](Self::begin_write).
@@ -232,27 +271,26 @@ impl CheckpointStore {
         applied_state: &[u8],
     ) -> Result<Option<FrozenCheckpoint>> {
         let mut state = self.0.lock_when_idle();
-        if state.is_frozen {
+        if !state.is_writable() {
             return Ok(None);
         }
-        let data_path = self.0.data_path();
-        let damaged = |error| to_corruption(data_path, error);
-        // The applied entries may have changed nothing.
-        let head = catch_corruption(data_path, || state.table.read_head(data_path));
-        if head.map_err(damaged)?.is_none() {
-            let dirty = state.dirty.get_or_insert_default();
-            dirty.record(Vec::new(), applied_state);
-        }
-        self.0.write(&mut state, db)?;
-        let view = catch_corruption(data_path, || state.table.view(data_path)).map_err(damaged)?;
+        let view = self.0.write_and_view(&mut state, db, applied_state);
+        let view = self.0.give_up_if_short(&mut state, view)?;
+        let engine = state.tables()?.engine.clone();
         state.is_frozen = true;
         Ok(Some(FrozenCheckpoint {
             store: self.clone(),
-            engine: state.engine.clone(),
+            engine,
             view,
             state_hash: db.state_hash(),
             applied_state: applied_state.to_vec(),
         }))
+    }
+
+    /// Whether a shortage has made the tables unusable until they are [rewritten](Self::rewrite_given_up). Never waits
+    /// for the disk.
+    pub fn is_given_up(&self) -> bool {
+        self.0.is_given_up.load(Ordering::Acquire)
     }
 
     /// Whether another program has removed the tables' files. Writes to them would then fail, or be lost.
@@ -269,17 +307,31 @@ impl CheckpointStore {
     /// is rebuilt, so a snapshot file or the log must contain it.
     ///
     /// # Errors
-    /// [`Error::Io`] if it cannot be written.
+    /// [`Error::Io`] if it cannot be written. A shortage gives the tables up.
     pub fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         self.reset(expendable::discard)?;
         self.write_all(db, applied_state)
+    }
+
+    /// Replaces tables that were given up. `db` is as for [`replace_damaged`](Self::replace_damaged).
+    ///
+    /// # Errors
+    /// As [`install`](Self::install). While the disk is full, it fails before it has removed the old files.
+    pub fn rewrite_given_up(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        let data_path = self.0.data_path();
+        if disk_space(data_path).is_ok_and(|space| !space.has_room_for_segment()) {
+            return Err(Error::io("write to", data_path)(
+                ErrorKind::StorageFull.into(),
+            ));
+        }
+        self.install(db, applied_state)
     }
 
     /// Rebuilds the tables if a recent snapshot has found them mostly unused. After a crash during this call, that
     /// snapshot and the log restore them. `db` is as for [`replace_damaged`](Self::replace_damaged).
     ///
     /// # Errors
-    /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
+    /// As [`install`](Self::install).
     pub fn shrink_if_due(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         let mut state = self.0.state.lock();
         if state.is_frozen {
@@ -288,7 +340,7 @@ impl CheckpointStore {
         let since = state.shrinkable_since.take();
         drop(state);
         let is_due = since.is_some_and(|since| since.elapsed() < MAX_SNAPSHOT_AGE_FOR_SHRINKING);
-        // Once the old tables are removed, a shortage stops the member. The next snapshot tries again.
+        // Large tables are better than none. The next snapshot tries again.
         if !is_due || !self.has_resources_to_shrink() {
             return Ok(());
         }
@@ -309,8 +361,11 @@ impl CheckpointStore {
     /// Writes the whole registry to an empty table, durably.
     pub(crate) fn write_all(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         let mut state = self.0.lock_when_idle();
-        state.table.write_all(db, applied_state)?;
-        state.engine.sync()
+        let OpenTables { engine, table } = state.tables()?;
+        let written = table
+            .write_all(db, applied_state)
+            .and_then(|()| engine.sync());
+        self.0.discard_if_short(&mut state, written)
     }
 
     /// Sets damaged tables aside while the member runs, and writes the registry to new ones, durably. `db` is as for
@@ -318,21 +373,28 @@ impl CheckpointStore {
     /// frozen.
     ///
     /// # Errors
-    /// [`Error::Io`] if the new tables cannot be written. The next start rebuilds them.
+    /// As [`install`](Self::install).
     pub fn replace_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         self.reset(|data_path| expendable::set_aside(data_path).map(drop))?;
         self.write_all(db, applied_state)
     }
 
-    /// Makes everything written so far survive a power failure.
+    /// Makes everything written so far survive a power failure, unless the tables are given up.
     pub(crate) fn sync(&self) -> Result<()> {
-        let engine = self.0.state.lock().engine.clone();
-        engine.sync()
+        let engine = self
+            .0
+            .state
+            .lock()
+            .open
+            .as_ref()
+            .map(|open| open.engine.clone());
+        let synced = engine.map_or(Ok(()), |engine| engine.sync());
+        self.0.give_up_if_short(&mut self.0.state.lock(), synced)
     }
 
     /// The size of the tables' files.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        self.0.state.lock().engine.size_on_disk()
+        self.0.state.lock().tables()?.engine.size_on_disk()
     }
 
     /// Cancels the snapshot that is being written, if any.
@@ -354,15 +416,55 @@ impl Inner {
         state
     }
 
-    /// Writes the collected changes. If that fails, they are lost from memory, so all further
-    /// writes must stop.
-    fn write(&self, state: &mut CheckpointState, db: &RegistrationDb) -> Result<()> {
-        let batch = self.take_batch(state, db);
-        let result = batch.and_then(|batch| match batch {
-            Some(batch) => state.table.rows.apply_batch(batch),
+    /// Returns the outcome of a use of the tables, and gives them up after a shortage.
+    fn give_up_if_short<T>(&self, state: &mut CheckpointState, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result
+            && error.is_shortage()
+        {
+            state.close();
+            if !self.is_given_up.swap(true, Ordering::AcqRel) {
+                tracing::warn!(
+                    %error,
+                    "the registry's tables cannot be written now, and will be rewritten later; nothing is lost"
+                );
+            }
+        }
+        result
+    }
+
+    /// Like [`give_up_if_short`](Self::give_up_if_short), for new tables. They are worthless until they are complete, and
+    /// have taken space that the log may need.
+    fn discard_if_short<T>(&self, state: &mut CheckpointState, result: Result<T>) -> Result<T> {
+        self.give_up_if_short(state, result).inspect_err(|error| {
+            if error.is_shortage() {
+                // If this fails, the rewrite or the next start removes them.
+                let _ = expendable::discard(self.data_path());
+            }
+        })
+    }
+
+    /// Writes the collected changes, and returns a view of the result.
+    fn write_and_view(
+        &self,
+        state: &mut CheckpointState,
+        db: &RegistrationDb,
+        applied_state: &[u8],
+    ) -> Result<TableView> {
+        let data_path = self.data_path();
+        let damaged = |error| to_corruption(data_path, error);
+        // The applied entries may have changed nothing.
+        let head = catch_corruption(data_path, || state.tables()?.table.read_head(data_path));
+        if head.map_err(damaged)?.is_none() {
+            let dirty = state.dirty.get_or_insert_default();
+            dirty.record(Vec::new(), applied_state);
+        }
+        let written = self.take_batch(state, db).and_then(|batch| match batch {
+            Some(batch) => state.tables()?.table.rows.apply_batch(batch),
             None => Ok(()),
         });
-        close_if_failed(&self.gate, result)
+        // The changes are lost from memory: after a failure, no later ones may be written.
+        close_if_failed(&self.gate, written)?;
+        catch_corruption(data_path, || state.tables()?.table.view(data_path)).map_err(damaged)
     }
 
     /// Takes the collected changes, and encodes them as a batch.
@@ -375,7 +477,9 @@ impl Inner {
             return Ok(None);
         };
         let data_path = self.data_path();
-        let batch = catch_corruption(data_path, || state.table.build_batch(data_path, dirty, db));
+        let batch = catch_corruption(data_path, || {
+            state.tables()?.table.build_batch(data_path, dirty, db)
+        });
         batch
             .map(Some)
             .map_err(|error| to_corruption(data_path, error))
@@ -416,10 +520,7 @@ impl BatchWrite {
     /// Writes the changes, which takes milliseconds. Not synced.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the tables are damaged: the caller must
-    /// [replace](CheckpointStore::replace_damaged) them.
-    /// [`Error::Io`] if the changes cannot be written. Later writes are refused,
-    /// and the member must stop.
+    /// As [`CheckpointStore::begin_write`].
     pub fn finish(mut self) -> Result<()> {
         self.write()
     }
@@ -429,13 +530,15 @@ impl BatchWrite {
             return Ok(());
         };
         // The changes are lost from memory: after a failure, no later ones may be written.
-        close_if_failed(&self.store.0.gate, self.rows.apply_batch(batch))
+        let inner = &*self.store.0;
+        let written = close_if_failed(&inner.gate, self.rows.apply_batch(batch));
+        inner.give_up_if_short(&mut inner.state.lock(), written)
     }
 }
 
 impl Drop for BatchWrite {
     fn drop(&mut self) {
-        // If this fails, the gate is closed, so the next write reports it.
+        // If this fails, the tables are given up, or the gate is closed and the next write reports it.
         let _ = self.write();
         let inner = &*self.store.0;
         inner.state.lock().is_writing = false;
@@ -462,7 +565,7 @@ impl FrozenCheckpoint {
     pub fn write_snapshot(self, files: &SnapshotFiles, index: u64) -> Result<u64> {
         // The tables are synced first, because tables that end before the newest snapshot are rebuilt after a power
         // failure.
-        self.engine.sync()?;
+        self.store.sync().inspect_err(|_| files.record_failure())?;
         let data_path = self.store.0.data_path();
         let is_stopping = &self.store.0.is_stopping;
         let written = files.write(index, self.state_hash, &self.applied_state, |writer| {

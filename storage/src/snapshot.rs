@@ -184,7 +184,7 @@ impl SnapshotFiles {
         if result.is_err() {
             // The file may be what fills the disk. If this fails, the next start removes it.
             let _ = std::fs::remove_file(&path);
-            self.0.counters.failed.fetch_add(1, Ordering::Relaxed);
+            self.record_failure();
         } else {
             self.0
                 .counters
@@ -192,6 +192,11 @@ impl SnapshotFiles {
                 .observe_micros(started_at.elapsed());
         }
         result
+    }
+
+    /// Counts a snapshot that could not be written.
+    pub fn record_failure(&self) {
+        self.0.counters.failed.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts since the start.

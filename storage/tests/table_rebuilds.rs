@@ -255,7 +255,7 @@ fn a_disk_that_runs_full_during_a_rebuild_loses_nothing() {
         (Rebuild::Install, 0, true),
         (Rebuild::InstallAtStart, 2, true),
         (Rebuild::InstallAtStart, 160, true),
-        // A running member postpones the shrinking, because a failure would stop it.
+        // A running member postpones the shrinking, and keeps its tables.
         (Rebuild::Shrink, 0, false),
         // A start shrinks the tables in the space that the old ones free.
         (Rebuild::ShrinkAtStart, 0, false),

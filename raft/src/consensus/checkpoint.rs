@@ -1,13 +1,15 @@
 //! Writes the registry to its tables in sled, together with the applied position, and rewrites tables that are
-//! damaged or mostly unused.
+//! damaged, given up or mostly unused.
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
-//! when a write needs a page that cannot be read, or when the tables are copied for a snapshot.
+//! when a write needs a page that cannot be read, or when the tables are copied for a snapshot. Tables that a
+//! shortage has [given up](CheckpointStore::is_given_up) only postpone the next snapshot, and with it the purge of the
+//! log.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_storage::checkpoint::{CheckpointStore, FrozenCheckpoint};
+use raftlookupd_storage::checkpoint::{BatchWrite, CheckpointStore, FrozenCheckpoint};
 use raftlookupd_storage::registry::db::{Change, RegistrationDb};
 use raftlookupd_storage::{Error, Result};
 use tokio::task::JoinHandle;
@@ -58,8 +60,9 @@ impl CheckpointWriter {
         self.wait_for_write().await?;
         let write = block_in_place(|| {
             self.with_intact_tables(applied_state, |db| self.store.begin_write(db))
-        })?;
-        self.running_write = write.map(|write| tokio::task::spawn_blocking(move || write.finish()));
+        });
+        let finish = |write: BatchWrite| tokio::task::spawn_blocking(move || write.finish());
+        self.running_write = ignore_shortage(write)?.map(finish);
         Ok(())
     }
 
@@ -69,9 +72,7 @@ impl CheckpointWriter {
             return Ok(());
         };
         let lost = |_| Error::invariant("the registry's changes were not written");
-        writing
-            .await
-            .map_err(lost)?
+        ignore_shortage(writing.await.map_err(lost)?)
             .or_else(|error| record_table_damage(&self.scrub_report, error))
     }
 
@@ -81,31 +82,31 @@ impl CheckpointWriter {
         self.with_intact_tables(applied_state, |db| self.store.freeze(db, applied_state))
     }
 
-    /// Durably replaces the registry in the tables, once no snapshot holds them frozen. Call
+    /// Durably replaces the registry in the tables, once no snapshot holds them frozen, or gives them up. Call
     /// [`wait_for_write`](Self::wait_for_write) first.
     pub(super) async fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         while self.store.is_frozen() {
             tokio::time::sleep(FREEZE_POLL_INTERVAL).await;
         }
-        block_in_place(|| {
+        ignore_shortage(block_in_place(|| {
             if self.scrub_report.take_tables_damaged() {
                 self.rewrite_damaged(db, applied_state)
             } else {
                 self.store.install(db, applied_state)
             }
-        })
+        }))
     }
 
-    /// Runs `call` with the registry, on intact tables. If the tables are known to be damaged, or `call` finds damage,
-    /// they are rewritten first. Frozen tables are left alone, and `call` does nothing to them.
+    /// Runs `call` with the registry, on intact tables. If the tables are given up or known to be damaged, or `call`
+    /// finds damage, they are rewritten first. Frozen tables are left alone, and `call` does nothing to them.
     fn with_intact_tables<T>(
         &self,
         applied_state: &[u8],
         call: impl Fn(&RegistrationDb) -> Result<T>,
     ) -> Result<T> {
         self.state.read(|db| {
-            if !self.store.is_frozen() && self.needs_rewrite() {
-                self.rewrite_damaged(db, applied_state)?;
+            if !self.store.is_frozen() {
+                self.rewrite_if_needed(db, applied_state)?;
             }
             self.store.shrink_if_due(db, applied_state)?;
             call(db).or_else(|error| {
@@ -116,20 +117,39 @@ impl CheckpointWriter {
         })
     }
 
-    /// Whether the tables are damaged or lost. The caller must then rewrite them.
-    fn needs_rewrite(&self) -> bool {
+    fn rewrite_if_needed(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        if self.store.is_given_up() {
+            self.store.rewrite_given_up(db, applied_state)?;
+            self.record_rewrite();
+            return Ok(());
+        }
         if self.store.are_files_missing() {
             tracing::error!("the files of the registry's tables were deleted: rewriting them");
             self.scrub_report.record_table_damage();
         }
-        self.scrub_report.take_tables_damaged()
+        if self.scrub_report.take_tables_damaged() {
+            self.rewrite_damaged(db, applied_state)?;
+        }
+        Ok(())
     }
 
     fn rewrite_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         self.store.replace_damaged(db, applied_state)?;
+        self.record_rewrite();
+        Ok(())
+    }
+
+    fn record_rewrite(&self) {
         self.scrub_report.record_tables_rewritten();
         tracing::info!("rewrote the registry's tables");
-        Ok(())
+    }
+}
+
+/// The store has given its tables up after a shortage, and has logged that. The member continues without them.
+fn ignore_shortage<T: Default>(result: Result<T>) -> Result<T> {
+    match result {
+        Err(error) if error.is_shortage() => Ok(T::default()),
+        result => result,
     }
 }
 
@@ -216,7 +236,10 @@ mod tests {
             loaded.db.state_hash(),
             state.read(RegistrationDb::state_hash)
         );
-        // An I/O error, unlike damage, is fatal.
+        let full = Error::io("write to", dir.path())(std::io::ErrorKind::StorageFull.into());
+        tables.running_write = Some(tokio::spawn(async { Err(full) }));
+        tables.wait_for_write().await.unwrap();
+        // An I/O error, unlike damage or a shortage, is fatal.
         let failure = Error::io("write to", dir.path())(std::io::Error::from_raw_os_error(5));
         tables.running_write = Some(tokio::spawn(async { Err(failure) }));
         assert!(tables.record_changes(apply(4), b"4").await.is_err());

@@ -4,10 +4,14 @@
 //! restores lost files by itself (see [`RaftLog::check_files`]). What remains needs a new snapshot: it replaces a lost
 //! snapshot file, and allows damaged segments to be purged. Entries that are not committed yet cannot be purged, so a
 //! member without a quorum may have to wait for one.
+//!
+//! A snapshot also rewrites the tables that a shortage has given up. They are not needed for a restart, so they raise no
+//! alarm, and wait until the disk has room.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::checkpoint::CheckpointStore;
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::RaftLog;
 use tokio::time::Instant;
@@ -36,16 +40,23 @@ pub(crate) struct Repair {
     pub(crate) raft: Raft,
     pub(crate) log: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
+    pub(crate) tables: CheckpointStore,
     pub(crate) report: Arc<ScrubReport>,
 }
 
 impl Repair {
     /// Runs for as long as the member does.
-    pub(crate) async fn run(self, set_alarm: impl Fn(Option<Alarm>)) {
+    pub(crate) async fn run(self, has_room: impl Fn() -> bool, set_alarm: impl Fn(Option<Alarm>)) {
+        let mut next_rewrite_at = Instant::now();
         loop {
             let raise = |problem: &str| set_alarm(Some(Alarm::DataPathDamaged(problem.into())));
             self.repair(raise).await;
             set_alarm(None);
+            if self.tables.is_given_up() && has_room() && Instant::now() >= next_rewrite_at {
+                // The request fails only if Raft has stopped, which another task reports.
+                let _ = self.raft.trigger().snapshot().await;
+                next_rewrite_at = Instant::now() + MAX_SNAPSHOT_BACKOFF;
+            }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

@@ -39,7 +39,7 @@
 //! | [`monitor_removal`] | any | `REMOVAL_CHECK_INTERVAL`, 1 s | if notified or without a leader: `Hello` | stops a removed member |
 //! | [`Scrubber`] | any | `--scrub-interval` | - | finds damage in snapshots and the log |
 //! | [`Compaction`] | any | `COMPACTION_CHECK_INTERVAL`, 0.1 s | - | takes snapshots, and purges the log |
-//! | [`Repair`] | any | `CHECK_INTERVAL`, 1 s | - | replaces damaged or lost files |
+//! | [`Repair`] | any | `CHECK_INTERVAL`, 1 s | - | replaces damaged or lost files, and tables that were given up |
 //! | [`monitor_store`] | any | `STORE_CHECK_INTERVAL`, 1 s | - | reports a hanging sync; stops the member if the store fails |
 //! | [`poll_leader_disk`] | follower | `POLL_INTERVAL`, 0.5 s | `DiskState` | refuses writes for which the leader has no space |
 //! | `ResourceLimits::monitor` | any | `MEASURE_INTERVAL`, 0.5 s | - | makes the member read-only while disk or memory is short |
@@ -220,7 +220,7 @@ impl Node {
 
     pub(super) fn repair(&self) -> Repair {
         from_node!(self, Repair {
-            raft, snapshots;
+            raft, snapshots, tables;
             log: self.wal.clone(),
             report: self.scrub_report.clone(),
         })
@@ -228,8 +228,11 @@ impl Node {
 
     fn repair_periodically(&self) -> impl Future<Output = ()> + use<> {
         let alarms = self.reports.alarms.clone();
-        self.repair()
-            .run(move |alarm| alarms.set(AlarmSource::Repair, alarm))
+        let limits = self.resource_limits.clone();
+        let has_room = move || limits.disk_state().has_space;
+        self.repair().run(has_room, move |alarm| {
+            alarms.set(AlarmSource::Repair, alarm);
+        })
     }
 
     fn monitor_store(&self) -> impl Future<Output = ()> + use<> {

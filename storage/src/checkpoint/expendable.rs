@@ -41,11 +41,11 @@ pub(crate) fn discard(data_path: &Path) -> Result<()> {
     sync_dir(data_path)
 }
 
-/// Returns the outcome of a write or sync of the tables. A failure closes the gate, unless the tables
-/// are damaged: then only they are lost, and the caller rewrites them.
+/// Returns the outcome of a write or sync of the tables. A failure closes the gate, unless it is damage or a shortage:
+/// then only the tables are lost, and they are rewritten from memory.
 pub(super) fn close_if_failed<T>(gate: &WriteGate, result: Result<T>) -> Result<T> {
     match result {
-        Err(error) if error.is_damage() => Err(error),
+        Err(error) if error.is_damage() || error.is_shortage() => Err(error),
         result => gate.close_if_failed(result),
     }
 }

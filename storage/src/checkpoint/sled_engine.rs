@@ -7,7 +7,8 @@
 //!   were made, so a crash loses a suffix of them.
 //! - After a crash, a batch on one table is either complete or absent.
 //! - Everything written before [`Engine::sync`] began is durable when it returns.
-//! - After the first failed write or sync, nothing is written: see [`WriteGate`].
+//! - After the first failed write or sync, nothing is written: either the [`WriteGate`] is closed, or the checkpoint
+//!   stops using this engine.
 //!
 //! # Workarounds for sled
 //! - `flush()` ends in `sync_file_range`, which neither flushes the disk's own cache nor writes
@@ -59,8 +60,19 @@ struct Inner {
     // Declared first: fields are dropped in order, and the gate, which holds the data path's lock, must be dropped
     // last.
     db: sled::Db,
+    _last_handle: LastHandle,
     syncer: Syncer,
     gate: WriteGate,
+}
+
+/// Outlives all other handles. sled syncs when the last one is dropped, and panics if that fails, as it can on a full
+/// disk. Nothing relies on that sync.
+struct LastHandle(Option<sled::Db>);
+
+impl Drop for LastHandle {
+    fn drop(&mut self) {
+        let _ = crate::panics::catch(|| drop(self.0.take()));
+    }
 }
 
 impl Engine {
@@ -71,9 +83,11 @@ impl Engine {
         remove_leftovers(&dir)?;
         create_private_dir(&dir)?;
         let db = catch_corruption(data_path, || open_db(data_path, &dir))?;
+        let syncer = Syncer::new(dir)?;
         let engine = Engine(Arc::new(Inner {
+            _last_handle: LastHandle(Some(db.clone())),
             db,
-            syncer: Syncer::new(dir)?,
+            syncer,
             gate: gate.clone(),
         }));
         spawn_flush_watchdog(&engine.0).map_err(Error::io("start a thread for", data_path))?;
@@ -98,7 +112,7 @@ impl Engine {
         self.0.syncer.sync(&self.0.db, &self.0.gate)
     }
 
-    /// Performs a write. A failed one may have been written in part, and closes the gate.
+    /// Performs a write. A failed one may have been written in part: see [`close_if_failed`].
     fn write(&self, write: impl FnOnce() -> sled::Result<()>) -> Result<()> {
         self.0.gate.check_open()?;
         let written = self.call_catching_corruption("write", write);
@@ -223,7 +237,7 @@ impl Syncer {
         })
     }
 
-    /// Makes everything written so far survive a power failure. A failure closes the gate.
+    /// Makes everything written so far survive a power failure. See [`close_if_failed`] for failures.
     pub(super) fn sync(&self, db: &sled::Db, gate: &WriteGate) -> Result<()> {
         let mut state = self.state.lock();
         // Checked under the lock: the sync before this one may have failed.

@@ -21,6 +21,10 @@ fn open() -> (TempDir, Store, CheckpointStore) {
     (dir, data_dir, store)
 }
 
+fn rows_of(store: &CheckpointStore) -> Table {
+    store.0.state.lock().tables().unwrap().table.rows.clone()
+}
+
 fn create_topic(name: &str) -> Event {
     Event::CreateTopic { topic: name.into() }
 }
@@ -83,7 +87,7 @@ fn an_unfinished_installation_is_damage() {
     assert!(store.load().unwrap().is_none());
     for row in registry(1000).rows() {
         let (key, value) = (row.key(), row.value().unwrap());
-        store.0.state.lock().table.rows.insert(&key, value).unwrap();
+        rows_of(&store).insert(&key, value).unwrap();
     }
     let error = store.load().unwrap_err();
     assert!(error.is_damage(), "{error}");
@@ -93,7 +97,7 @@ fn an_unfinished_installation_is_damage() {
 #[test]
 fn a_table_with_a_number_is_found() {
     let (dir, data_dir, store) = open();
-    let engine = store.0.state.lock().engine.clone();
+    let engine = store.0.state.lock().tables().unwrap().engine.clone();
     let number = seal(
         LEGACY_TABLE_NUMBER_KEY,
         &encode("a number", &7_u64).unwrap(),
@@ -165,7 +169,7 @@ fn missing_changed_and_added_rows_are_detected() {
     ];
     for (key, value) in damages {
         install(&store, 10);
-        let rows = store.0.state.lock().table.rows.clone();
+        let rows = rows_of(&store);
         let damage = format!("{} {value:?}", key.escape_ascii());
         rows.apply_batch([(key, value)]).unwrap();
         let error = store.load().expect_err(&damage);
@@ -192,7 +196,7 @@ fn damaged_tables_are_detected_by_a_snapshot_and_rewritten() {
     };
     snapshot(1).unwrap();
     // A page lost by sled shows up as missing rows.
-    let rows = store.0.state.lock().table.rows.clone();
+    let rows = rows_of(&store);
     let lost = topic_blocks::key_range(0).start;
     rows.apply_batch([(lost, None)]).unwrap();
     let error = snapshot(2).unwrap_err();
@@ -257,7 +261,7 @@ fn tables_that_are_mostly_unused_are_rebuilt_after_a_snapshot() {
     let (_dir, data_dir, store) = open();
     let db = install(&store, 3);
     let applied_state = applied_state(&db);
-    let engine = store.0.state.lock().engine.clone();
+    let engine = store.0.state.lock().tables().unwrap().engine.clone();
     let garbage = engine.table("garbage").unwrap();
     for key in 0..MIN_SHRINKABLE_TABLES_BYTES / 4000 + 1 {
         garbage.insert(&key.to_be_bytes(), vec![1; 4000]).unwrap();
@@ -293,5 +297,29 @@ fn changes_are_not_written_while_a_snapshot_reads_the_tables() {
     assert!(store.begin_write(&db).unwrap().is_none());
     drop(frozen);
     write(&store, &db).unwrap();
+    assert_holds(&store, &db);
+}
+
+#[test]
+fn tables_that_are_given_up_keep_their_files_and_collect_nothing_until_the_rewrite() {
+    let (dir, data_dir, store) = open();
+    let mut db = install(&store, 3);
+    let full = Error::io("write", dir.path())(ErrorKind::StorageFull.into());
+    let failed = close_if_failed(&store.0.gate, Err::<(), _>(full));
+    store
+        .0
+        .give_up_if_short(&mut store.0.state.lock(), failed)
+        .unwrap_err();
+    assert!(store.is_given_up() && !store.are_files_missing());
+    assert_eq!(data_dir.log().write_failure(), None);
+
+    let many = (0..5000).map(|number| create_topic(&format!("new-{number}")));
+    assert!(!record(&store, &mut db, many.collect()));
+    assert!(store.0.state.lock().dirty.is_none());
+    assert!(store.begin_write(&db).unwrap().is_none());
+    assert!(store.freeze(&db, &applied_state(&db)).unwrap().is_none());
+
+    store.rewrite_given_up(&db, &applied_state(&db)).unwrap();
+    assert!(!store.is_given_up() && !dir.path().join("sled.damaged").exists());
     assert_holds(&store, &db);
 }

@@ -3,7 +3,8 @@
 //! After a failed write or sync, the kernel may have dropped the dirty pages and may report the next `fsync` as a
 //! success ("fsyncgate"). Only a restart shows what is stored, since it reads the disk again (see
 //! [`read_uncached`](super::durable::read_uncached)). So every writer to the data path checks the same gate, and one
-//! failure anywhere closes it until the restart.
+//! failure closes it until the restart. Only files that can be written again from scratch are exempt: snapshots, and the
+//! tables after damage or a shortage.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};

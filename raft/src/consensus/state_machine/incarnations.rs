@@ -86,20 +86,29 @@ impl StateMachine {
         sessions.advance_incarnation(&self.state)
     }
 
-    /// Replaces the registry. Returns the old one, which takes a while to free.
-    pub(super) fn replace_registry(&mut self, db: RegistrationDb) -> Result<RegistrationDb> {
+    /// Stores the incarnation that begins when this registry replaces the current one. It can be repeated after a failure.
+    pub(super) fn store_next_incarnation(&mut self, db: &RegistrationDb) -> Result<()> {
+        if let Some(sessions) = &mut self.sessions {
+            let recorded = incarnation_of(db, sessions.member);
+            sessions.incarnation.advance(recorded)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the registry, after [`store_next_incarnation`](Self::store_next_incarnation). Returns the old one, which
+    /// takes a while to free.
+    pub(super) fn replace_registry(&mut self, db: RegistrationDb) -> RegistrationDb {
         let swap_in = |db| self.state.write(|current| current.replace(db));
         let Some(sessions) = &mut self.sessions else {
-            return Ok(swap_in(db));
+            return swap_in(db);
         };
-        let member = sessions.member;
-        let next = sessions.incarnation.advance(incarnation_of(&db, member))?;
+        let (member, next) = (sessions.member, sessions.incarnation.current());
         let mut owner = sessions.owner.lock();
         let replaced = swap_in(db);
         self.state.read(|db| owner.on_replaced(member, next, db));
         drop(owner);
         sessions.incarnation.publish();
-        Ok(replaced)
+        replaced
     }
 }
 

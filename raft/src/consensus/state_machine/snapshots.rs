@@ -37,18 +37,14 @@ impl StateMachine {
             });
         };
         // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
-        ShortageRetry::retry(|| self.snapshots.install_received(&mut file, last.index)).await?;
-        let mut shortage = ShortageRetry::default();
-        while let Err(error) = self
-            .checkpoint_writer
+        retry_during_shortage(|| self.snapshots.install_received(&mut file, last.index)).await?;
+        self.checkpoint_writer
             .install(&decoded.db, &decoded.applied_state)
-            .await
-        {
-            shortage.wait(error).await?;
-        }
+            .await?;
+        retry_during_shortage(|| self.store_next_incarnation(&decoded.db)).await?;
         block_in_place(|| {
             self.applied_state = applied_state;
-            let replaced = self.replace_registry(decoded.db)?;
+            let replaced = self.replace_registry(decoded.db);
             self.publish_applied();
             self.state.wake_all_watchers();
             drop(replaced);
@@ -150,10 +146,13 @@ impl SnapshotBuilder {
         scrub_report: &ScrubReport,
     ) -> Result<SnapshotMeta> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let Some(frozen) = frozen? else {
+        let Some(frozen) = frozen
+            .inspect_err(|_| snapshots.record_failure())
+            .transpose()
+        else {
             return Ok(SnapshotMeta::default());
         };
-        match frozen.write_snapshot(snapshots, index) {
+        match frozen.and_then(|frozen| frozen.write_snapshot(snapshots, index)) {
             Ok(bytes) => {
                 tracing::info!(
                     index,
@@ -188,7 +187,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = built.map_err(failed)?;
         let null = Path::new("/dev/null");
         let opened =
-            ShortageRetry::retry(|| std::fs::File::open(null).map_err(Error::io("open", null)));
+            retry_during_shortage(|| std::fs::File::open(null).map_err(Error::io("open", null)));
         let empty_file = AsyncFile::new(opened.await.map_err(failed)?);
         Ok(Snapshot {
             meta,
@@ -197,35 +196,20 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits for the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the member at any error of
-/// the state machine, so a call that cannot report a temporary failure has to wait.
-#[derive(Default)]
-pub(super) struct ShortageRetry {
-    is_logged: bool,
-}
-
-impl ShortageRetry {
-    /// Repeats a blocking attempt for as long as a shortage makes it fail.
-    pub(super) async fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut shortage = ShortageRetry::default();
-        loop {
-            match block_in_place(&mut attempt) {
-                Ok(done) => return Ok(done),
-                Err(error) => shortage.wait(error).await?,
+/// Repeats a blocking attempt until the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the
+/// member at any error of the state machine, so a call that cannot report a temporary failure has to wait.
+pub(super) async fn retry_during_shortage<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut is_logged = false;
+    loop {
+        match block_in_place(&mut attempt) {
+            Err(error) if error.is_shortage() => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::warn!(%error, "a snapshot is delayed by a resource shortage; retrying");
+                }
+                tokio::time::sleep(SHORTAGE_RETRY_INTERVAL).await;
             }
+            result => return result,
         }
-    }
-
-    /// Pauses before the next attempt, or returns the error if it is not a shortage.
-    async fn wait(&mut self, error: Error) -> Result<()> {
-        if !error.is_shortage() {
-            return Err(error);
-        }
-        if !std::mem::replace(&mut self.is_logged, true) {
-            tracing::warn!(%error, "a snapshot is delayed by a resource shortage; retrying");
-        }
-        tokio::time::sleep(SHORTAGE_RETRY_INTERVAL).await;
-        Ok(())
     }
 }
 
