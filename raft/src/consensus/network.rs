@@ -51,7 +51,10 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(2);
 /// snapshot.
 const OPEN_SNAPSHOT_TTL: Duration = Duration::from_secs(1);
 
-/// Interval between pings to such a follower.
+/// The pause after a shortage has left this leader without a snapshot. Each attempt writes a file in vain.
+const MISSING_SNAPSHOT_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Interval between pings to a follower that needs a snapshot.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval between log lines about the progress of a snapshot.
@@ -397,6 +400,13 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<SnapshotResponse<MemberId>, StreamingError<TypeConfig, Fatal<MemberId>>> {
         let mut cancel = Box::pin(cancel);
+        if snapshot.meta.last_log_id.is_none() {
+            tokio::select! {
+                closed = &mut cancel => return Err(closed.into()),
+                () = tokio::time::sleep(MISSING_SNAPSHOT_BACKOFF) => {}
+            }
+            return Err(no_response("this member cannot write a snapshot now").into());
+        }
         tokio::select! {
             closed = &mut cancel => return Err(closed.into()),
             () = self.wait_until_reachable(vote) => {}
@@ -752,17 +762,35 @@ mod tests {
         });
     }
 
+    fn snapshot_of(last_log_id: Option<LogId>) -> Snapshot {
+        let file = crate::async_file::AsyncFile::new(tempfile::tempfile().unwrap());
+        Snapshot {
+            meta: crate::types::SnapshotMeta {
+                last_log_id,
+                ..Default::default()
+            },
+            snapshot: Box::new(file),
+        }
+    }
+
+    #[test]
+    fn a_snapshot_that_could_not_be_written_is_not_sent() {
+        run(async {
+            let peers = fake_peers(|_, request| async move { panic!("{request:?}") });
+            let (mut connection, started_at) = (connect(peers, 9).await, Instant::now());
+            let (vote, snapshot) = (Vote::new_committed(1, 1), snapshot_of(None));
+            let sent = connection.full_snapshot(vote, snapshot, std::future::pending(), option());
+            assert!(matches!(sent.await, Err(StreamingError::Unreachable(_))));
+            assert_eq!(started_at.elapsed(), MISSING_SNAPSHOT_BACKOFF);
+        });
+    }
+
     #[test]
     fn a_snapshot_waits_until_the_follower_has_returned() {
         run(async {
             let (mut connection, _) = follower(7, Duration::ZERO).await;
             let started_at = Instant::now();
-            let file = crate::async_file::AsyncFile::new(tempfile::tempfile().unwrap());
-            let snapshot = Snapshot {
-                meta: Default::default(),
-                snapshot: Box::new(file),
-            };
-            let vote = Vote::new_committed(1, 1);
+            let (vote, snapshot) = (Vote::new_committed(1, 1), snapshot_of(Some(log_id(6))));
             let sent = connection.full_snapshot(vote, snapshot, std::future::pending(), option());
             // openraft tries again at once, with the newest snapshot.
             assert!(matches!(sent.await, Err(StreamingError::Unreachable(_))));

@@ -30,6 +30,8 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// the member has measured its disk again, and can report that it is full.
 const MAX_FAILED_SNAPSHOTS: u64 = 3;
 
+const CANNOT_BE_WRITTEN: &str = "the snapshot for a backup cannot be written; see the log";
+
 /// A backup that is ready to be copied: the header, then the file.
 #[derive(Debug)]
 pub struct ReadyBackup {
@@ -79,7 +81,10 @@ pub(crate) async fn take(
         }
         // Makes the state machine replace the newest file if it is damaged.
         let replaced = raft.get_snapshot().await;
-        replaced.map_err(|error| Error::Fatal(error.to_string()))?;
+        let replaced = replaced.map_err(|error| Error::Fatal(error.to_string()))?;
+        if replaced.is_some_and(|snapshot| snapshot.meta.last_log_id.is_none()) {
+            return Err(Error::StorageFailed(CANNOT_BE_WRITTEN.into()));
+        }
         check_timeout(started_at)?;
     }
 }
@@ -96,8 +101,7 @@ async fn wait_for_snapshot(
     while raft.metrics().borrow().snapshot < Some(min_log_id) {
         check_timeout(started_at)?;
         if snapshots.counts().failed >= failed_before + MAX_FAILED_SNAPSHOTS {
-            let reason = "the snapshot for a backup cannot be written; see the log";
-            return Err(Error::StorageFailed(reason.into()));
+            return Err(Error::StorageFailed(CANNOT_BE_WRITTEN.into()));
         }
         let requested = raft.trigger().snapshot().await;
         requested.map_err(|error| fatal(&error))?;

@@ -55,7 +55,7 @@ impl StateMachine {
 
     /// Opens the newest snapshot after verifying it, since a damaged snapshot would stop the peer that installs it.
     /// Takes a new snapshot if the file cannot be used or all files were damaged, because openraft stops the member if
-    /// a peer needs a snapshot and there is none.
+    /// a peer needs a snapshot and there is none. During a shortage, the result has no position, and is not sent.
     pub(super) fn open_current_snapshot(&self) -> Result<Option<Snapshot>> {
         let opened = match self.snapshots.newest() {
             Some(newest) => match self.snapshots.open_checked(newest) {
@@ -72,7 +72,7 @@ impl StateMachine {
             // A full disk may stay full, and a backup that waited here would keep deletions from being applied.
             Err(error) if error.is_shortage() => {
                 tracing::warn!(%error, "cannot replace a damaged snapshot file now");
-                return Ok(None);
+                return snapshot_without_file(SnapshotMeta::default()).map(Some);
             }
             opened => opened?,
         };
@@ -185,15 +185,19 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         })?;
         let failed = |error| storage_error(subject.clone(), ErrorVerb::Write, &error);
         let meta = built.map_err(failed)?;
-        let null = Path::new("/dev/null");
-        let opened =
-            retry_during_shortage(|| std::fs::File::open(null).map_err(Error::io("open", null)));
-        let empty_file = AsyncFile::new(opened.await.map_err(failed)?);
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(empty_file),
-        })
+        let built = retry_during_shortage(|| snapshot_without_file(meta.clone()));
+        built.await.map_err(failed)
     }
+}
+
+/// A snapshot of which only the metadata is used.
+fn snapshot_without_file(meta: SnapshotMeta) -> Result<Snapshot> {
+    let null = Path::new("/dev/null");
+    let empty_file = std::fs::File::open(null).map_err(Error::io("open", null))?;
+    Ok(Snapshot {
+        meta,
+        snapshot: Box::new(AsyncFile::new(empty_file)),
+    })
 }
 
 /// Repeats a blocking attempt until the end of a [resource shortage](ErrorClass::ResourceShortage). openraft stops the
