@@ -252,14 +252,12 @@ impl SnapshotFiles {
             .map_err(Error::io("create", &path))
     }
 
-    /// Syncs and decodes the received file. The file is not used before [`install_received`](Self::install_received).
+    /// Decodes the received file. The file is not used before [`install_received`](Self::install_received).
     ///
     /// # Errors
-    /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be written
-    /// or read.
+    /// [`Error::Encoding`] if it is not a complete snapshot, [`Error::Io`] if it cannot be read.
     pub fn read_received(&self, file: &mut File) -> Result<DecodedSnapshot> {
         let path = self.0.dir.join(RECEIVE_TEMP_FILE);
-        sync_all(file).map_err(Error::io("sync", &path))?;
         let (input, length) = rewind_reader(file, &path)?;
         format::read(input, length, &path)
     }
@@ -267,15 +265,20 @@ impl SnapshotFiles {
     /// Makes the received file the snapshot of the registry up to the entry at `index`, durably.
     ///
     /// # Errors
-    /// [`Error::Io`] if it cannot be written.
+    /// [`Error::Io`] if it cannot be written. The call may be repeated.
     pub fn install_received(&self, file: &mut File, index: u64) -> Result<()> {
         self.check_writable()?;
         let path = self.0.dir.join(RECEIVE_TEMP_FILE);
-        if is_file_at(file, &path)? {
-            self.commit_file(&path, file, index)?;
+        let (temp_file, installed) = if is_file_at(file, &path)? {
+            (RECEIVE_TEMP_FILE, self.commit_file(&path, file, index))
         } else {
-            self.install_copy(file, index)?;
+            (COPY_TEMP_FILE, self.install_copy(file, index))
+        };
+        if installed.is_err() {
+            // After a failed sync, the next one can succeed without writing anything. So the next attempt makes a copy.
+            let _ = std::fs::remove_file(self.0.dir.join(temp_file));
         }
+        installed?;
         self.0.counters.installed.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -288,7 +291,12 @@ impl SnapshotFiles {
             std::io::copy(file, &mut copy)?;
             Ok(copy)
         });
-        self.commit_file(&path, &copy.map_err(Error::io("write", &path))?, index)
+        let copy = copy.map_err(Error::io("write", &path))?;
+        // After a failed sync, the kernel may have dropped pages of the original.
+        let mut written = File::open(&path).map_err(Error::io("open", &path))?;
+        let (input, length) = rewind_reader(&mut written, &path)?;
+        format::verify(input, length, &path)?;
+        self.commit_file(&path, &copy, index)
     }
 
     /// Opens a file after verifying its checksum. Also returns its header.
@@ -502,14 +510,33 @@ mod tests {
         let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
         files.prepare().unwrap();
         let mut received = files.create_receive_file().unwrap();
-        received.write_all(b"received").unwrap();
+        let bytes = snapshot_bytes();
+        received.write_all(&bytes).unwrap();
         // Another transfer replaces the temporary file.
         let _other = files.create_receive_file().unwrap();
         let write = files.write(9, 0, b"mark", |_| files.install_received(&mut received, 5));
         write.unwrap();
         assert_eq!(files.newest_first(), [9, 5]);
         assert_eq!(files.open_checked(9).unwrap().1.applied_state, b"mark");
-        assert_eq!(std::fs::read(files.path(5)).unwrap(), b"received");
+        assert_eq!(std::fs::read(files.path(5)).unwrap(), bytes);
+    }
+
+    fn snapshot_bytes() -> Vec<u8> {
+        let (_dir, files) = empty_files();
+        write_empty(&files, 5).unwrap();
+        std::fs::read(files.path(5)).unwrap()
+    }
+
+    #[test]
+    fn a_copy_that_lacks_data_is_not_installed() {
+        let (_dir, files) = empty_files();
+        let mut received = files.create_receive_file().unwrap();
+        let mut bytes = snapshot_bytes();
+        bytes.pop();
+        received.write_all(&bytes).unwrap();
+        std::fs::remove_file(files.0.dir.join(RECEIVE_TEMP_FILE)).unwrap();
+        files.install_received(&mut received, 5).unwrap_err();
+        assert_eq!(files.newest(), None);
     }
 
     #[test]
