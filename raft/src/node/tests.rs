@@ -323,6 +323,28 @@ fn a_snapshot_that_contradicts_an_applied_entry_is_rejected() {
 }
 
 #[test]
+fn a_transfer_starts_again_after_a_chunk_that_could_not_be_written() {
+    run_in_real_time(async {
+        let member = Member::start_as_follower().await;
+        // No file can be written at the third offset.
+        for (offset, is_accepted) in [
+            (0, true),
+            (1, true),
+            (u64::MAX, false),
+            (2, false),
+            (0, true),
+            (1, true),
+        ] {
+            let Request::InstallSnapshot(chunk) = snapshot_chunk(1, 2, 9) else {
+                unreachable!()
+            };
+            let request = Request::InstallSnapshot(InstallSnapshotRequest { offset, ..chunk });
+            assert_eq!(member.rejects(2, request).await, !is_accepted, "{offset}");
+        }
+    });
+}
+
+#[test]
 fn only_the_current_leader_with_the_same_registry_is_confirmed() {
     run_in_real_time(async {
         let member = Member::start().await;
