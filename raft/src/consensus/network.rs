@@ -378,7 +378,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let (peers, vote, sent) = (&self.network.peers, rpc.vote, Instant::now());
         let mut response: InstallSnapshotResponse<MemberId> =
             call(peers, self.target, &self.node, rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
-        if response.vote == vote {
+        // A follower that has restarted responds with a lower vote until the last chunk.
+        if response.vote <= vote {
             peers.contacts().record_ack(self.target, sent);
             peers.contacts().record_stored(self.target);
         } else {
@@ -531,7 +532,12 @@ mod tests {
                         Response::AppendEntries(Ok(AppendEntriesResponse::Success))
                     }
                     Request::InstallSnapshot(chunk) => {
-                        Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote: chunk.vote }))
+                        // As after a restart.
+                        let vote = Vote {
+                            committed: false,
+                            ..chunk.vote
+                        };
+                        Response::InstallSnapshot(Ok(InstallSnapshotResponse { vote }))
                     }
                     Request::StateHash(_) if started_at.elapsed() < OUTAGE_DURATION => {
                         Response::Error(RemoteError::Loading)

@@ -322,6 +322,23 @@ fn a_snapshot_that_contradicts_an_applied_entry_is_rejected() {
     });
 }
 
+/// Otherwise, a member that has restarted would stop waiting for the snapshot, and report that it is ready.
+#[test]
+fn a_chunk_counts_as_progress_unless_its_leader_was_replaced() {
+    run_in_real_time(async {
+        let member = Member::start().await;
+        let last_progress = || member.node.config.startup.last_progress();
+        let before = last_progress();
+        member.handle(2, snapshot_chunk(1, 2, 9)).await;
+        assert!(last_progress() > before);
+
+        member.handle(3, commit_first_entry(2, 3)).await;
+        let before = last_progress();
+        member.handle(2, snapshot_chunk(1, 2, 9)).await;
+        assert_eq!(last_progress(), before);
+    });
+}
+
 #[test]
 fn a_transfer_starts_again_after_a_chunk_that_could_not_be_written() {
     run_in_real_time(async {
