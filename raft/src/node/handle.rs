@@ -290,6 +290,10 @@ impl NodeHandle {
     pub async fn backup(&self, software: &'static str, stale: bool) -> Result<ReadyBackup> {
         let node = &self.node;
         let last_applied = node.state.applied_log_id().ok_or(Error::Loading)?;
+        // A snapshot that exists can still be sent.
+        if !self.accepts_removals() && !node.snapshots.covers(last_applied.index) {
+            return Err(Error::DiskFull);
+        }
         let source = BackupSource {
             cluster: node.own_membership.cluster,
             member: node.hello.name.clone(),

@@ -8,8 +8,8 @@ use std::time::Instant;
 use axum::body::Bytes;
 use axum::extract::State;
 use hyper::body::{Body, Frame, SizeHint};
-use raftlookupd_raft::AsyncFile;
 use raftlookupd_raft::offline::backup::ReadyBackup;
+use raftlookupd_raft::{AsyncFile, Error};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -52,7 +52,11 @@ async fn take_backup(
         let earlier_commands = state
             .owner
             .wait_for_earlier_commands(ReceiptScope::All, Instant::now() + BARRIER_TIMEOUT);
-        node.barrier(BARRIER_TIMEOUT).await?;
+        match node.barrier(BARRIER_TIMEOUT).await {
+            // A member that stores no entries falls behind, although its cluster has a quorum.
+            Err(_) if !node.accepts_removals() => return Err(Error::DiskFull.into()),
+            confirmed => confirmed?,
+        };
         earlier_commands.await;
         ReadKind::Linearizable
     };

@@ -220,8 +220,11 @@ fn a_backup_does_not_wait_for_a_member_whose_disk_is_full() {
     cluster.members[0].data_path = disk.dir.join("data");
     cluster.start_and_wait();
     cluster.transfer_leadership_to(1);
+    // The tables of an empty registry would need no space.
+    cluster.members[0].create_topics(0..100);
     disk.fill(0);
     cluster.members[0].wait_for_log("disk full");
+    cluster.members[1].create_topic("missed");
     let (ports, started) = (cluster.http_ports(), Instant::now());
     for args in [
         &["backup", "/dev/null"][..],
@@ -230,9 +233,15 @@ fn a_backup_does_not_wait_for_a_member_whose_disk_is_full() {
         run_cli(&ports, args).expect_code(0);
     }
     run_cli(&ports[..1], &["backup", "/dev/null", "--stale"]).expect_stderr(1, "the disk of a is");
-    let refused = cluster.members[0].get("/cluster/backup?consistency=stale");
-    assert_eq!(refused.unwrap().body, r#"{"message":"DISK_FULL"}"#);
+    for target in ["/cluster/backup", "/cluster/backup?consistency=stale"] {
+        let refused = cluster.members[0].get(target);
+        assert_eq!(refused.unwrap().body, r#"{"message":"DISK_FULL"}"#);
+    }
     assert!(started.elapsed() < Duration::from_secs(60));
+    disk.free_space();
+    wait_until("the member takes a backup again", || {
+        run_cli(&ports[..1], &["backup", "/dev/null"]).code == Some(0)
+    });
 }
 
 #[test]
