@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 /// A topic. Its messages wait until it runs with any channel, and then go to the channels that exist at that moment.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Topic {
     /// The number of messages that were published.
     pub accepted: u64,
@@ -18,7 +18,7 @@ pub struct Topic {
 }
 
 /// A channel.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Channel {
     /// The number of queued messages.
     pub depth: u64,

@@ -73,11 +73,14 @@ pub(crate) enum PriorListing {
     Unknown,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Gap {
     channels: Vec<Arc<str>>,
     /// `None` if the nsqd has these channels, although it has not registered them.
     due_at: Option<Time>,
+    /// Whether the last visit has found these channels. One visit proves nothing, because an nsqd still lists a channel
+    /// whose deletion ends during the request.
+    was_found: bool,
 }
 
 #[derive(Debug)]
@@ -187,7 +190,7 @@ impl Nsqd {
         if let Some(gap) = self.gaps.get_mut(topic)
             && gap.channels.iter().any(|missing| **missing == *channel)
         {
-            gap.due_at = Some(now + GAP_DELAY);
+            (gap.due_at, gap.was_found) = (Some(now + GAP_DELAY), false);
             self.add_task_at(now + GAP_DELAY);
         }
     }
@@ -210,24 +213,14 @@ impl Nsqd {
     ) {
         let mut earlier = std::mem::take(&mut self.gaps);
         for (topic, channels) in found.into_iter().flatten() {
-            let due_at = match earlier.remove(topic) {
-                Some(gap) if gap.due_at.is_some() => gap.due_at,
-                Some(gap)
-                    if channels
-                        .iter()
-                        .all(|channel| gap.channels.binary_search(channel).is_ok()) =>
-                {
-                    None
-                }
-                _ => Some(now + GAP_DELAY),
-            };
-            self.gaps.insert(
-                topic.clone(),
-                Gap {
-                    channels: channels.clone(),
-                    due_at,
-                },
-            );
+            let mut gap = earlier.remove(topic).unwrap_or_default();
+            let is_known = |channel| gap.channels.binary_search(channel).is_ok();
+            if !channels.iter().all(is_known) {
+                gap.due_at.get_or_insert(now + GAP_DELAY);
+                gap.was_found = false;
+            }
+            gap.channels.clone_from(channels);
+            self.gaps.insert(topic.clone(), gap);
         }
         self.reschedule();
     }
@@ -319,7 +312,8 @@ impl Nsqd {
                     .channels
                     .iter()
                     .all(|channel| task.gap.binary_search(channel).is_ok());
-            gap.due_at = (!is_closed).then_some(now + POSTPONE_DELAY);
+            gap.due_at = (!(is_closed && gap.was_found)).then_some(now + POSTPONE_DELAY);
+            gap.was_found = is_closed;
         }
         if let Some(pause) = self.pauses.get_mut(topic) {
             pause.due_at = now + POSTPONE_DELAY;

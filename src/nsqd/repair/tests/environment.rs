@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::nsqd::{Fault, Nsqd};
 use super::world::World;
@@ -119,11 +119,24 @@ impl Environment for SimulatedEnvironment {
         client: &SimulatedClient,
         name: &str,
     ) -> Result<NsqdStats, NsqdError> {
+        let mut deletion_ends_at = Instant::now();
         let stats = |nsqd: &mut Nsqd| {
-            let topics = Vec::from_iter(nsqd.topics.get(name).map(|topic| topic.stats(name)));
+            let mut topic = nsqd.topics.get(name).cloned();
+            // nsqd collects its channels first, and then waits for the one that it is deleting.
+            if let (Some(topic), Some((deleting, channel, ends_at))) =
+                (&mut topic, &nsqd.slow_deletion)
+                && deleting == name
+                && Instant::now() < *ends_at
+            {
+                topic.create_channel(channel);
+                deletion_ends_at = *ends_at;
+            }
+            let topics = Vec::from_iter(topic.map(|topic| topic.stats(name)));
             Ok(serde_json::from_value(json!({ "topics": topics })).unwrap())
         };
-        client.request(format!("stats {name}"), stats).await
+        let response = client.request(format!("stats {name}"), stats).await;
+        sleep_until(deletion_ends_at).await;
+        response
     }
 }
 

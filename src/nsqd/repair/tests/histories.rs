@@ -175,7 +175,7 @@ impl History {
         let topic = self.random.pick(&TOPICS);
         let count = world.state().nsqds.len();
         let nsqd = WORKING_NSQDS + self.random.index(count - WORKING_NSQDS);
-        match self.random.index(15) {
+        match self.random.index(16) {
             0..=2 => self.start_nsqd(),
             3 => self.create_topic_normally(nsqd, topic),
             4 if self.has_crashes => {
@@ -196,6 +196,13 @@ impl History {
             }
             12 => self.break_working_connection(member).await,
             13 => self.restart_balancer().await,
+            14 => {
+                let duration = Duration::from_millis(self.random.between(0, 6_000));
+                let nsqd = &mut world.state().nsqds[nsqd];
+                if nsqd.topics.contains_key(topic) && nsqd.channels(topic).contains(&"late") {
+                    nsqd.delete_slowly(topic, "late", duration);
+                }
+            }
             _ => world.state().nsqds[nsqd].delete(topic, Some(EPHEMERAL_CHANNEL)),
         }
     }

@@ -44,6 +44,8 @@ pub(super) struct Nsqd {
     pub(super) sessions: [Option<SessionId>; MEMBERS],
     pub(super) commands: VecDeque<Command>,
     pub(super) next_ping_at: Duration,
+    /// The topic and name of a channel that is unregistered, but not deleted yet, and when its deletion ends.
+    pub(super) slow_deletion: Option<(String, String, Instant)>,
 }
 
 pub(super) enum Command {
@@ -90,6 +92,12 @@ impl Nsqd {
         }
         self.commands
             .push_back(Command::Unregister(topic.into(), channel.map(String::from)));
+    }
+
+    /// Deletes a channel with a large backlog. nsqd unregisters it first, and its statistics wait for the deletion.
+    pub(super) fn delete_slowly(&mut self, topic: &str, channel: &str, duration: Duration) {
+        self.delete(topic, Some(channel));
+        self.slow_deletion = Some((topic.into(), channel.into(), Instant::now() + duration));
     }
 
     pub(super) fn channels(&self, topic: &str) -> Vec<&str> {

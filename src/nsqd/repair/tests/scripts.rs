@@ -380,13 +380,35 @@ async fn an_nsqd_that_has_an_unregistered_channel_is_asked_again_only_when_it_de
     world.state().cluster.delete("orders", "audit");
     world.state().cluster.set_declared("orders", "audit", true);
     world.run_for(20_000).await;
-    assert_eq!(take_requests(&world, nsqd), "info, stats orders");
+    assert_eq!(
+        take_requests(&world, nsqd),
+        "info, stats orders, info, stats orders"
+    );
     world.state().nsqds[nsqd].delete("orders", Some("audit"));
     world.run_for(4_000).await;
     assert_eq!(
         take_requests(&world, nsqd),
         "info, stats orders, create orders/audit"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_declared_channel_returns_however_long_its_deletion_takes() {
+    for millis in (0..6_500).step_by(500) {
+        let world = World::start(millis, "orders/billing! orders/audit!");
+        let nsqd = world.add_nsqd(Fault::None);
+        world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
+        world.connect_to(nsqd, 0);
+        world.run_for(1_000).await;
+        let duration = Duration::from_millis(millis);
+        world.state().nsqds[nsqd].delete_slowly("orders", "audit", duration);
+        world.run_for(millis + 4_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            ["audit", "billing"],
+            "{millis} ms"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
