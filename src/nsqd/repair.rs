@@ -60,7 +60,10 @@ const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const MIN_GAP_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The search for gaps takes at most one part in this many of the time, however large the registry is.
+/// Bounds the delay after a search during which the process was paused.
+const MAX_GAP_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Within these bounds, the search for gaps takes one part in this many of the time.
 const GAP_SCAN_SHARE_DIVISOR: u32 = 20;
 
 /// How long a repair waits for its note to be stored. If the disk hangs, a note in memory is better than no repair.
@@ -291,7 +294,7 @@ impl<E: Environment> ChannelRepair<E> {
             let gaps = finder.find(&self.environment).await;
             self.update(|scheduler, now| scheduler.set_gaps(now, &gaps));
             drop(gaps);
-            sleep(MIN_GAP_SCAN_INTERVAL.max(started_at.elapsed() * GAP_SCAN_SHARE_DIVISOR)).await;
+            sleep(gap_scan_interval(started_at.elapsed())).await;
         }
     }
 
@@ -341,6 +344,11 @@ impl<E: Environment> ChannelRepair<E> {
             );
         }
     }
+}
+
+/// The pause after a search for gaps that has taken this long.
+fn gap_scan_interval(elapsed: Duration) -> Duration {
+    (elapsed * GAP_SCAN_SHARE_DIVISOR).clamp(MIN_GAP_SCAN_INTERVAL, MAX_GAP_SCAN_INTERVAL)
 }
 
 #[cfg(test)]

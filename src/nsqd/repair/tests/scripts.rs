@@ -780,3 +780,11 @@ async fn another_session_of_its_address_does_not_unlist_a_withheld_topic() {
     }
     assert_eq!(world.repair(0).counts().withheld, 0);
 }
+
+#[test]
+fn a_pause_of_the_process_delays_the_next_search_for_gaps_by_ten_seconds_at_most() {
+    for (elapsed_ms, seconds) in [(1, 1), (200, 4), (4_000, 10), (3_600_000, 10)] {
+        let interval = crate::nsqd::repair::gap_scan_interval(Duration::from_millis(elapsed_ms));
+        assert_eq!(interval, Duration::from_secs(seconds));
+    }
+}
