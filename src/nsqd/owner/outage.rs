@@ -205,7 +205,7 @@ impl Owner {
         }
     }
 
-    /// Records that an open session has unregistered a name.
+    /// Records that an nsqd has unregistered a name.
     pub(super) fn stop_serving(&mut self, id: &ProducerId, topic: &str, channel: Option<&str>) {
         for session in self
             .outage

@@ -353,6 +353,7 @@ impl Owner {
         db: &RegistrationDb,
     ) {
         let id = self.intern_id(producer);
+        self.remove_from_closed_sessions(&id, name.as_ref(), at);
         let Some(producer) = self.producers.get_mut(&id) else {
             return;
         };

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
+use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::overdue::OverdueProducers;
 use crate::nsqd::owner::Owner;
 use crate::nsqd::owner::session::Session;
+use crate::text::durations::to_millis;
 
 /// How long the names of a session that a snapshot has closed are still served. nsqd notices the closed connection at
 /// its next PING, and reconnects at the one after that, within 30 seconds.
@@ -60,6 +62,28 @@ impl Owner {
             } else {
                 self.reindex_overdue(&id);
             }
+        }
+    }
+
+    /// Applies the removal of a name or, without one, of the nsqd, if the nsqd has caused it at another member after its
+    /// last session here was closed. No closed session can refute that.
+    pub(in crate::nsqd::owner) fn remove_from_closed_sessions(
+        &mut self,
+        id: &Arc<ProducerId>,
+        name: Option<&SharedRegistrationKey>,
+        caused_at: UnixMillis,
+    ) {
+        let closed = self.outage.closed_sessions.get(id).into_iter().flatten();
+        let Some(closed_at) = closed.filter_map(|session| session.closed_at).max() else {
+            return;
+        };
+        let age = to_millis(self.now.monotonic.saturating_sub(closed_at));
+        if caused_at < self.now.cluster.saturating_sub(age) {
+            return;
+        }
+        match name {
+            Some((topic, channel)) => self.stop_serving(id, topic, channel.as_deref()),
+            None => self.forget_closed_sessions(id),
         }
     }
 

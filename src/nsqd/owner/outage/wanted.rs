@@ -8,7 +8,7 @@
 //! | it is recorded, but the attachment is inactive or hidden | yes |
 //! | another member's event removed it | only if the session was heard after the cause of that event, because the connection may be half-open |
 //! | the leader has expired the nsqd, which has left the other members | yes, unless the session has missed its PINGs since |
-//! | a snapshot has closed the session | yes, unless the snapshot shows that the name was deleted |
+//! | a snapshot has closed the session | yes, unless the snapshot shows that the name was deleted, or another member's event has removed it since |
 //!
 //! | the registry lists the nsqd for a topic that no live session wants | hidden |
 //! |---|---|
