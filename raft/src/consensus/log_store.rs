@@ -195,6 +195,12 @@ impl LogStore {
         self.wal.truncate(index)
     }
 
+    /// The last entry that was recorded as committed.
+    pub(super) fn stored_commit_point(&self) -> raftlookupd_storage::Result<Option<LogId>> {
+        let bytes = self.wal.committed()?;
+        bytes.map_or(Ok(None), |bytes| decode("a commit point", &bytes))
+    }
+
     fn purge_point(&self) -> Result<Option<LogId>, raftlookupd_storage::Error> {
         let point = self.wal.purge_point()?;
         point
@@ -319,13 +325,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let read = |error| storage_error(ErrorVerb::Read, error);
-        let Some(bytes) = self.wal.committed().map_err(read)? else {
+        let Some(committed) = self.stored_commit_point().map_err(read)? else {
             return Ok(None);
         };
-        let committed: Option<LogId> = decode("a commit point", &bytes).map_err(read)?;
         // Entries may have been truncated or lost since: never claim more than the log has. This minimum is safe only
         // because the WAL has written the commit position after all entries that it covers.
-        Ok(committed.min(self.last_log_id().map_err(read)?))
+        Ok(Some(committed).min(self.last_log_id().map_err(read)?))
     }
 
     /// Does not wait for the disk: see `durable_index`.
