@@ -39,6 +39,8 @@ mod cluster {
 mod disk {
     mod data_paths;
     mod full_disk;
+    #[cfg(target_os = "linux")]
+    mod shortages;
 }
 
 mod http {

@@ -36,6 +36,15 @@ use std::time::Instant;
 use parking_lot::Mutex;
 pub use raftlookupd_test_kit::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
+/// Compiles a C file into a library that can be preloaded.
+pub fn compile_library(source: &str, library: &Path) {
+    let mut compiler = Command::new("cc");
+    compiler
+        .args(["-shared", "-fPIC", source, "-o"])
+        .arg(library);
+    assert!(compiler.status().unwrap().success());
+}
+
 /// A child process, which is killed when dropped.
 pub struct KillOnDrop(pub Child);
 

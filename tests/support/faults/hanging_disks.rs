@@ -1,10 +1,11 @@
 //! Makes the syncs of members hang, with a preloaded library. Requires Linux and a C compiler.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
+
+use crate::support::compile_library;
 
 const SOURCE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -17,11 +18,7 @@ pub struct HangingDisks(TempDir);
 impl HangingDisks {
     pub fn build() -> HangingDisks {
         let disks = HangingDisks(tempfile::tempdir().unwrap());
-        let mut compiler = Command::new("cc");
-        compiler
-            .args(["-shared", "-fPIC", SOURCE, "-o"])
-            .arg(disks.library());
-        assert!(compiler.status().unwrap().success());
+        compile_library(SOURCE, &disks.library());
         disks
     }
 
