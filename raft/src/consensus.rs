@@ -10,6 +10,7 @@
 //! - `validation`: rejects messages that contradict the log.
 //! - `read_state`: what reads need to know before openraft's metrics show it.
 //! - `read_lease`: when a read needs no ReadIndex round, and which votes and entries wait for the lease; pure.
+//! - `observer`: shows each step to the simulation, which checks Raft's invariants.
 //! - `blocking`: keeps disk access off Raft's thread.
 //!
 //! # Why we may depart from textbook Raft
@@ -67,6 +68,7 @@ pub(crate) mod data_path;
 pub(crate) mod durable_index;
 pub mod log_store;
 pub(crate) mod network;
+pub mod observer;
 mod read_lease;
 pub(crate) mod read_state;
 pub(crate) mod registry_state;

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::observer::{self, Observation};
 use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::Error;
@@ -103,6 +104,10 @@ impl LogStore {
             log_id: LogId::default(),
             payload: EntryPayload::Membership(Membership::new(vec![voters], members.clone())),
         };
+        observer::report(|| Observation::Appended {
+            previous: None,
+            entry: &entry,
+        });
         let durable = self.durable_index.record_written(0);
         let bytes = encode("a log entry", &entry)?;
         self.wal.append(vec![(0, bytes)], durable)?;
@@ -195,6 +200,11 @@ impl LogStore {
         self.wal.truncate(index)
     }
 
+    fn publish_vote(&self, vote: Vote) {
+        observer::report(|| Observation::VoteStored(vote));
+        self.read_state.set_vote(Some(vote));
+    }
+
     /// The last entry that was recorded as committed.
     pub(super) fn stored_commit_point(&self) -> raftlookupd_storage::Result<Option<LogId>> {
         let bytes = self.wal.committed()?;
@@ -284,7 +294,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
             // Only `committed` differs, which `read_vote` ignores. A new leader and its followers
             // save this before its first entry, so a sync would prolong every election.
-            self.read_state.set_vote(Some(*vote));
+            self.publish_vote(*vote);
             return Ok(());
         }
         let stored = StoredVote {
@@ -297,7 +307,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let saved = tokio::task::spawn_blocking(move || wal.save_vote(stored)).await;
         let saved = saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?;
         saved.map_err(|error| StorageIOError::write_vote(AnyError::error(&error)))?;
-        self.read_state.set_vote(Some(*vote));
+        self.publish_vote(*vote);
         Ok(())
     }
 
@@ -344,7 +354,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
+        let mut previous = None;
         let encoded = entries.iter().map(|entry| {
+            observer::report(|| Observation::Appended {
+                previous: previous
+                    .replace(entry.log_id)
+                    .or_else(|| self.last_readable_log_id()),
+                entry,
+            });
             if matches!(entry.payload, EntryPayload::Membership(_)) {
                 self.read_state.record_membership_entry(entry.log_id.index);
             }
@@ -361,6 +378,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// Waits for the disk. Otherwise, a snapshot that follows could survive a crash beside the entries that it has
     /// replaced, and the next start would take its membership from them.
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        observer::report(|| Observation::Truncated);
         let (sender, synced) = oneshot::channel();
         // The WAL writes in order, so an empty append is durable after the truncation.
         self.remove_from(log_id.index)
@@ -375,6 +393,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// later writes are held back from the disk, and count as not durable, until the registry and a snapshot file
     /// include the entries.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        observer::report(|| Observation::Purged);
         let index = log_id.index;
         let purge_guard = self.purge_guard.clone();
         let held = purge_guard

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::StepDownState;
 use crate::consensus::durable_index::DurableIndex;
+use crate::consensus::observer::{self, Observation};
 use crate::consensus::read_state::ReadState;
 use crate::consensus::replication::{
     AppendRequest, AppendResponse, ReadSignals, ReplicationStream, SendAppend, last_log_id,
@@ -240,6 +241,11 @@ impl Network {
         let committed_end = request.leader_commit.next_index();
         let (me, contacts) = (self.peers.local_identity(), self.peers.contacts());
         me.raise_watermark(announced_watermark(&request));
+        observer::report(|| Observation::Sent {
+            vote: request.vote,
+            last_entry: last,
+            committed: request.leader_commit,
+        });
         let response = call(&self.peers, target, node, request, timeout).await;
         let response = response.inspect_err(|_| contacts.record_missed_append(target))?;
         if is_heartbeat {
@@ -376,6 +382,11 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
             return Ok(InstallSnapshotResponse { vote });
         }
         let (peers, vote, sent) = (&self.network.peers, rpc.vote, Instant::now());
+        observer::report(|| Observation::Sent {
+            vote,
+            last_entry: rpc.meta.last_log_id,
+            committed: rpc.meta.last_log_id,
+        });
         let mut response: InstallSnapshotResponse<MemberId> =
             call(peers, self.target, &self.node, rpc, SNAPSHOT_CHUNK_TIMEOUT).await?;
         // A follower that has restarted responds with a lower vote until the last chunk.

@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::MemberConfig;
+use crate::consensus::observer::{self, Observation};
 use crate::election::transfer::transfer_before_shutdown;
 use crate::environment::Environment;
 use crate::error::{Error, FatalError, FatalSender, Result};
@@ -97,10 +98,22 @@ impl Node {
 
     /// Records the last membership entry that Raft has loaded. The log store only sees those that are appended.
     async fn record_loaded_membership(&self) {
-        let read_state = self.log_store.read_state();
+        let (id, log, registry) = (
+            self.view.own_id(),
+            self.log_store.clone(),
+            self.state.clone(),
+        );
         let recorded = self.raft.with_raft_state(move |state| {
-            if let Some(id) = state.membership_state.effective().log_id() {
-                read_state.record_membership_entry(id.index);
+            let membership = *state.membership_state.effective().log_id();
+            observer::report(|| Observation::Started {
+                id,
+                vote: *state.vote_ref(),
+                last_entry: log.last_readable_log_id(),
+                applied: registry.applied_log_id(),
+                membership,
+            });
+            if let Some(entry) = membership {
+                log.read_state().record_membership_entry(entry.index);
             }
         });
         // If Raft has stopped, another task reports that.

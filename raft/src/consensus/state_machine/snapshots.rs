@@ -14,6 +14,7 @@ use crate::async_file::AsyncFile;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::blocking::block_in_place;
 use crate::consensus::checkpoint::{FREEZE_POLL_INTERVAL, record_table_damage};
+use crate::consensus::observer::{self, Observation};
 use crate::maintenance::scrub::ScrubReport;
 use crate::types::{LeaderId, Snapshot, SnapshotMeta, TypeConfig};
 
@@ -38,6 +39,7 @@ impl StateMachine {
         };
         // The file comes first. Once it exists, a restart rebuilds the tables if they are older or incomplete.
         retry_during_shortage(|| self.snapshots.install_received(&mut file, last.index)).await?;
+        observer::report(|| Observation::SnapshotInstalled);
         self.checkpoint_writer
             .install(&decoded.db, &decoded.applied_state)
             .await?;

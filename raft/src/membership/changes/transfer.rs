@@ -10,6 +10,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use super::{MembershipCoordinator, find_member};
+use crate::consensus::observer::{self, Observation};
 use crate::election::transfer::TransferError;
 use crate::fitness::{Cluster, MAX_QUORUM_AGE};
 use crate::membership_change::AffectedMember;
@@ -65,6 +66,7 @@ impl MembershipCoordinator {
     ) -> RpcResult<MemberId> {
         let (term, mut has_stepped_down) = (self.view.term(), false);
         let on_step_down = || {
+            observer::report(|| Observation::SteppedDownOnRequest);
             has_stepped_down = true;
             *self.undecided_transfer.lock() = Some((term, Instant::now()));
         };

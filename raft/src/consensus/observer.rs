@@ -1,0 +1,75 @@
+//! Shows a simulation each step that a member takes, so that it can check Raft's invariants across all members, and aim
+//! faults at these steps. The program sets no observer.
+
+use std::sync::OnceLock;
+
+use raftlookupd_storage::registry::values::MemberId;
+
+use crate::types::{Entry, LogId, Vote};
+
+static OBSERVER: OnceLock<fn(Observation<'_>)> = OnceLock::new();
+
+/// One step of a member.
+#[derive(Debug, Clone, Copy)]
+pub enum Observation<'a> {
+    /// Raft has loaded its state.
+    Started {
+        /// The member's node id.
+        id: MemberId,
+        /// The stored vote.
+        vote: Vote,
+        /// The end of the stored log.
+        last_entry: Option<LogId>,
+        /// The last entry that the registry includes.
+        applied: Option<LogId>,
+        /// The entry from which Raft has taken the membership.
+        membership: Option<LogId>,
+    },
+    /// The member has stored this vote, and acts on it from now on.
+    VoteStored(Vote),
+    /// The member appends an entry to its log. The entry is not durable yet.
+    Appended {
+        /// The end of the log before that.
+        previous: Option<LogId>,
+        /// The entry.
+        entry: &'a Entry,
+    },
+    /// The member begins to remove the end of its log.
+    Truncated,
+    /// The member begins to remove the beginning of its log.
+    Purged,
+    /// The member sends entries, a heartbeat or a chunk of a snapshot.
+    Sent {
+        /// The vote in the message.
+        vote: Vote,
+        /// The last entry that the message contains or follows.
+        last_entry: Option<LogId>,
+        /// The last entry that the message announces as committed.
+        committed: Option<LogId>,
+    },
+    /// The last chunk of a snapshot has arrived.
+    SnapshotReceived,
+    /// The file of a received snapshot is durable.
+    SnapshotInstalled,
+    /// The member has applied an entry, or the snapshot that ends with it.
+    Applied {
+        /// The entry.
+        entry: Option<LogId>,
+        /// The hash of the registry after it.
+        state_hash: u128,
+    },
+    /// The leader steps down because an operator has requested a transfer, or the leader's removal.
+    SteppedDownOnRequest,
+}
+
+/// From now on, calls `observer` for each step of each member in this process. Only the first call has an effect.
+pub fn observe(observer: fn(Observation<'_>)) {
+    OBSERVER.get_or_init(|| observer);
+}
+
+/// Reports a step. Without an observer, `observation` is not called.
+pub(crate) fn report<'a>(observation: impl FnOnce() -> Observation<'a>) {
+    if let Some(observer) = OBSERVER.get() {
+        observer(observation());
+    }
+}
