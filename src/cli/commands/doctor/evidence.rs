@@ -23,6 +23,8 @@ pub(super) struct Evidence {
     pub(super) hidden: Vec<RegisteredNsqd>,
     /// The members that `nsqds update` can give to an nsqd.
     pub(super) assignable_members: BTreeSet<String>,
+    /// The addresses for nsqds that several members announce, as they do behind a load balancer.
+    pub(super) shared_addresses: BTreeSet<String>,
     /// Whether the cluster has not heard from one of its members lately.
     pub(super) has_stopped_member: bool,
     /// The checks outside the survey that could not run.
@@ -104,17 +106,13 @@ impl Evidence {
     }
 
     /// Whether an nsqd depends on the one member to which it is connected, although there are more. It does not if it
-    /// dials the name that all members announce, such as that of their load balancer.
+    /// dials a name that the members share, such as that of their load balancer.
     pub(super) fn needs_second_member(&self, nsqd: &SurveyedNsqd) -> bool {
-        let announced: Vec<_> = self.reports().map(|report| &report.http_address).collect();
-        let is_shared =
-            announced.len() > 1 && announced.iter().all(|address| *address == announced[0]);
         let host = |address| split_host_port(address).ok().map(|(host, _)| host);
-        let uses_balancer = is_shared
-            && nsqd
-                .lookupds
-                .iter()
-                .any(|entry| host(&entry.address) == host(announced[0]));
+        let uses_balancer = self.shared_addresses.iter().any(|shared| {
+            let mut dialled = nsqd.lookupds.iter();
+            dialled.any(|entry| host(&entry.address) == host(shared))
+        });
         self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 

@@ -12,7 +12,7 @@ use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
 use crate::cli::fleet::Fleet;
-use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address};
+use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address, shares_tcp_address};
 use crate::cli::fleet::survey::Scope;
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
@@ -205,6 +205,9 @@ async fn list_members(
         }
         if let Some(address) = &member.tcp_address {
             addresses.insert(name.clone(), address.clone());
+            if shares_tcp_address(member, &listed) {
+                evidence.shared_addresses.insert(address.clone());
+            }
         } else if is_running {
             return Err(format!("{name} has not reported its address"));
         }
