@@ -296,14 +296,13 @@ mod tests {
 
     #[test]
     fn one_member_is_enough_behind_the_balancer_that_all_members_announce() {
-        for (dialled, announced_by_b, expected) in [
-            ("balancer:4160", "balancer:4161", &[][..]),
-            ("a:4160", "balancer:4161", &[Kind::OneMember]),
-            ("balancer:4160", "balancer:4261", &[Kind::OneMember]),
+        for (dialled, shared, expected) in [
+            ("balancer:4160", Some("balancer:4160"), &[][..]),
+            ("a:4160", Some("balancer:4160"), &[Kind::OneMember]),
+            ("balancer:4160", None, &[Kind::OneMember]),
         ] {
             assert_finds(expected, |evidence| {
-                report_of(evidence, 0).http_address = "balancer:4161".into();
-                report_of(evidence, 1).http_address = announced_by_b.into();
+                evidence.shared_addresses.extend(shared.map(String::from));
                 evidence.nsqds[0].members = ["a".into()].into();
                 evidence.nsqds[0].lookupds = vec![LookupdEntry {
                     address: dialled.into(),
@@ -347,6 +346,17 @@ mod tests {
             assert!(!notes(&evidence).contains("nsqds update"));
             evidence.survey.topic = Some("orders".into());
             assert!(evidence.unused_members().is_empty());
+        }
+    }
+
+    #[test]
+    fn a_stranded_nsqd_gets_its_remedy_before_it_is_hidden() {
+        for (assignable, is_advised) in [(&["a"][..], true), (&[], false)] {
+            let mut evidence = healthy_evidence();
+            evidence.assignable_members = assignable.iter().map(ToString::to_string).collect();
+            evidence.nsqds[0].members.clear();
+            let advice = &diagnose(&evidence)[0].advice;
+            assert_eq!(advice.contains("nsqds update"), is_advised, "{advice}");
         }
     }
 

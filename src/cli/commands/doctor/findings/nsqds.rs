@@ -56,14 +56,19 @@ fn check_hidden(nsqd: &RegisteredNsqd, evidence: &Evidence) -> Option<Finding> {
         "is hidden from consumers, because it was connected only to {}",
         members.join(" and ")
     );
-    let advice = if evidence.is_swapping() {
-        "If the nsqd is still running, bring that member back, or swap its machine back."
-    } else if evidence.assignable_members.is_empty() {
-        "If the nsqd is still running, bring that member back."
-    } else {
-        "If the nsqd is still running, bring that member back, or run raftlookupd nsqds update --yes, which connects it to the others."
-    };
+    let advice = advise_on_stranded(evidence);
     Some(Finding::new(Kind::Hidden, &address, problem, advice))
+}
+
+/// The remedy for an nsqd that is connected to no working member, whether or not it is hidden yet.
+fn advise_on_stranded(evidence: &Evidence) -> &'static str {
+    if evidence.is_swapping() {
+        "If the nsqd is still running, bring its member back, or swap that machine back."
+    } else if evidence.assignable_members.is_empty() {
+        "If the nsqd is still running, bring its member back."
+    } else {
+        "If the nsqd is still running, bring its member back, or run raftlookupd nsqds update --yes, which connects it to the others."
+    }
 }
 
 /// A wrong address does not say which machine has announced it.
@@ -148,9 +153,9 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
     if nsqd.members.is_empty() {
         let problem = "is still listed, but connected to no member".into();
         let advice = format!(
-            "New topics of this nsqd are not listed, and while its members are down, it {LEAVES_LOOKUPS}. Start any member \
-             that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd is running and \
-             that its --lookupd-tcp-address is correct."
+            "New topics of this nsqd are not listed, and while its members are down, it {LEAVES_LOOKUPS}. After a \
+             member's restart, wait half a minute. {}",
+            advise_on_stranded(evidence)
         );
         add(Kind::NoMember, problem, &advice);
     }
