@@ -101,10 +101,10 @@ export function strandedNsqds({ status }) {
 export function strandedBanner(state) {
   const stranded = strandedNsqds(state);
   const warning = (group, consequence) => group.count > 0 && banner("warning",
-    h("strong", {}, `All members of ${count(group.count, "nsqd")} (`,
+    h("strong", {},
       group.examples.map((example, index) => [index > 0 && ", ", hostAndPort(example)]), andMore(group.count, group.examples.length),
-      ") are away. "),
-    `${consequence} If it is still running, bring its member back, or connect it to the other members:`,
+      ` ${group.count === 1 ? "is" : "are"} connected to no working member. `),
+    `${consequence} If it is still running, bring its member back. Unless it uses a load balancer, you can also connect it to the other members:`,
     h("code", { class: "command" }, "raftlookupd nsqds update --yes"));
   return h("div", {}, stranded && [
     warning(stranded.hidden, "Such an nsqd is hidden from lookups, so new consumers get none of its messages."),

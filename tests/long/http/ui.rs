@@ -83,7 +83,8 @@ fn the_ui_names_the_nsqds_whose_members_are_all_away() {
         for (view, text) in [("nsqds", "nsqds update --yes"), ("", "Failure tolerance")] {
             browser.evaluate(&format!("location.hash = '#/{view}'"));
             browser.wait_for_texts(&[
-                "1 nsqd (h1:4150) are away",
+                "h1:4150 is connected to no working member",
+                "load balancer",
                 "except for the nsqds",
                 consequence,
                 text,

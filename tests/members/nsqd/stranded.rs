@@ -33,10 +33,10 @@ fn only_an_nsqd_without_another_member_is_reported_until_it_has_one() {
         assert_eq!(member.metric(GAUGE), 1);
         let stdout = member.cli("status").stdout;
         for text in [
-            "1 nsqd (h1:4150) are away\n",
+            "h1:4150 is connected to no working member\n",
             size,
             consequence,
-            "nsqds update --yes",
+            "nsqds update --yes, unless it uses a load balancer",
         ] {
             assert_contains(&stdout, text);
         }
@@ -52,7 +52,7 @@ fn only_an_nsqd_without_another_member_is_reported_until_it_has_one() {
     wait_until("no nsqd is stranded", || hiding.metric(GAUGE) == 0);
     let stdout = hiding.cli("status").stdout;
     assert!(
-        !stdout.contains("are away") && !stdout.contains("hidden"),
+        !stdout.contains("no working member") && !stdout.contains("hidden"),
         "{stdout}"
     );
 }

@@ -219,12 +219,12 @@ impl Report {
 fn describe_stranded(stranded: &StrandedNsqds) -> String {
     let timeout = format_duration(Duration::from_millis(stranded.timeout_ms));
     let warning = |group: &NsqdGroup, consequence: &str| {
-        let nsqds = pluralize(group.count, "nsqd");
+        let verb = if group.count == 1 { "is" } else { "are" };
         let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
         (group.count > 0).then(|| {
             format!(
-                "warning: all members of {nsqds} ({names}) are away\n  {consequence}\n  \
-                 If it is still running, bring its member back, or run raftlookupd nsqds update --yes\n"
+                "warning: {names} {verb} connected to no working member\n  {consequence}\n  \
+                 If it is still running, bring its member back, or run raftlookupd nsqds update --yes, unless it uses a load balancer.\n"
             )
         })
     };
