@@ -134,7 +134,7 @@ impl VoterChange {
         let lists: Vec<String> = [("joining", &self.joining), ("leaving", &self.leaving)]
             .into_iter()
             .filter(|(_, names)| !names.is_empty())
-            .map(|(what, names)| format!("{what}: {}", names.join(", ")))
+            .map(|(what, names)| format!("{what} {}", names.join(", ")))
             .collect();
         format!(
             "a change of the voters is not complete ({}): the leader completes it once enough members respond",
@@ -566,7 +566,7 @@ mod tests {
         assert_eq!(
             health.complaints(),
             [
-                "a change of the voters is not complete (joining: c; leaving: a, b): the leader completes \
+                "a change of the voters is not complete (joining c; leaving a, b): the leader completes \
               it once enough members respond"
             ]
         );
