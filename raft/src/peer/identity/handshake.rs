@@ -155,8 +155,8 @@ pub(crate) enum ConnectionRefusal {
     DuplicateNode { id: MemberId, address: String },
     /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
-        "member {id} is recorded at {address}, but cannot be reached there: {reason}. If the member has moved, \
-         its new address is recorded once the leader has reached it"
+        "member {id} is recorded at {address}, but cannot be reached there: {reason}. A moved member's new address \
+         is recorded once the leader has reached it, unless its --peer-broadcast-address still has the old one"
     )]
     DialBackFailed {
         id: MemberId,
