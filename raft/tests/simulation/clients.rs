@@ -4,13 +4,11 @@
 //! |---|---|---|
 //! | [`creates`] | each creates a topic of its own, and some give up early | writes and reads are linearizable, and a write that was given up is not proposed again |
 //! | [`cycles`] | create, delete and create one topic, at different members | a write is applied once, however often its batch is sent |
-//!
-//! A read also checks that all members have the same registry after the same entry.
 
 mod creates;
 mod cycles;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +16,8 @@ use parking_lot::Mutex;
 use raftlookupd_raft::{Error, NodeHandle};
 use raftlookupd_storage::event::Event;
 
-use super::context::{HostId, name, now};
+use super::context::now;
 use creates::Creates;
-pub use creates::find_writes;
 use cycles::Cycles;
 
 /// The clients of cycles outwait most faults, so that their members keep sending the batch.
@@ -46,8 +43,6 @@ struct History {
     last_moment: Moment,
     creates: Creates,
     cycles: Cycles,
-    /// The state hash after each entry at which a read has taken place.
-    state_hashes: BTreeMap<u64, String>,
     /// The names of the members whose processes are running.
     running: BTreeSet<String>,
     /// The member that has acknowledged a write in this millisecond.
@@ -114,44 +109,37 @@ impl Clients {
             for topic in db.topics() {
                 match topic.strip_prefix(cycles::TOPIC_PREFIX) {
                     Some(index) => _ = cycled.insert(index.parse().unwrap()),
-                    None => created.push(find_writes(topic.as_bytes()).next().unwrap()),
+                    None => created.push(creates::index_of(topic)),
                 }
             }
         });
-        let status = node.status();
         self.record(|history, ended| {
             history.creates.check_read(began..ended, began_at, &created);
             history.cycles.check_read(began..ended, &cycled);
-            let (index, hash) = (status.applied_index, status.state_hash);
-            let known = history.state_hashes.entry(index).or_insert(hash.clone());
-            assert_eq!(*known, hash, "two registries differ after entry {index}");
         });
         true
     }
 
-    pub fn record_start(&self, host: HostId) {
-        self.0.lock().running.insert(name(host));
-    }
-
-    pub fn record_crash(&self, host: HostId) {
+    pub fn record_start(&self, member: &str) {
         let history = &mut *self.0.lock();
-        history.running.remove(&name(host));
-        history.creates.record_crash(&name(host), now());
+        history.running.insert(member.into());
+        history.creates.record_start(member, now());
     }
 
-    /// Whether the member on this host has acknowledged a write in this millisecond.
-    pub fn has_new_ack_from(&self, host: HostId) -> bool {
-        self.0.lock().new_ack == Some(name(host))
+    pub fn record_crash(&self, member: &str) {
+        let history = &mut *self.0.lock();
+        history.running.remove(member);
+        history.creates.record_crash(member, now());
+    }
+
+    /// Whether this member has acknowledged a write in this millisecond.
+    pub fn has_new_ack_from(&self, member: &str) -> bool {
+        self.0.lock().new_ack.as_deref() == Some(member)
     }
 
     /// Whether a write has been acknowledged since the last call.
     pub fn take_new_ack(&self) -> bool {
         self.0.lock().new_ack.take().is_some()
-    }
-
-    /// The writes that clients have learned of since the last call.
-    pub fn take_newly_visible(&self) -> Vec<usize> {
-        std::mem::take(&mut self.0.lock().creates.newly_visible)
     }
 
     fn record<T>(&self, change: impl FnOnce(&mut History, Moment) -> T) -> T {

@@ -93,6 +93,11 @@ pub fn set_running_host(host: Option<HostId>) {
     RUNNING_HOST.set(host);
 }
 
+/// The host whose member is running; `None` between two ticks.
+pub fn running_host() -> Option<HostId> {
+    RUNNING_HOST.get()
+}
+
 /// Prints the steps of the simulation and the logs of the members, each line with its virtual time and its source.
 /// `SIM_LOG=debug` adds the members' debug lines.
 pub fn tracer() -> impl Subscriber {

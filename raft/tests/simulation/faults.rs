@@ -8,6 +8,7 @@ use raftlookupd_test_kit::copy::copy_dir;
 use super::context::{HostId, SECOND, Time, name, now};
 use super::disk::Space;
 use super::network::{HOSTS, Link};
+use super::observer;
 use super::world::World;
 
 impl World {
@@ -90,6 +91,12 @@ impl World {
         self.break_link(b, a, fault);
     }
 
+    pub fn cut_off(&mut self, host: HostId) {
+        for other in (0..HOSTS).filter(|other| *other != host) {
+            self.break_link_both_ways(host, other, LinkFault::Cut);
+        }
+    }
+
     /// Ends all faults of a host and of its links.
     pub fn repair(&mut self, id: HostId) {
         tracing::info!("repair {}", name(id));
@@ -99,11 +106,21 @@ impl World {
                     .change_link(from, to, |link| *link = Link::default());
             }
         }
+        if std::mem::take(&mut self.hosts[id].is_reset_at_repair) {
+            self.cut_power(id);
+        }
         let host = &mut self.hosts[id];
         (host.is_paused, host.disk_latency, host.repair_at) = (false, 0, None);
         host.space = Space::Plenty;
-        if host.is_down {
+        if host.is_down && !host.is_replaced {
             self.start(id);
+        }
+    }
+
+    /// Starts a machine that another one has replaced, with its old data.
+    pub fn start_if_replaced(&mut self, host: HostId) {
+        if self.hosts[host].is_replaced && self.hosts[host].process.is_none() {
+            self.start(host);
         }
     }
 
@@ -135,6 +152,8 @@ impl World {
 
     fn start_on_new_disk(&mut self, host: HostId) {
         self.hosts[host].file_system.replace_disk();
+        self.hosts[host].is_replaced = false;
+        observer::with(|observer| observer.invariants.members.remove(&host));
         self.start(host);
     }
 

@@ -18,9 +18,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftlookupd_raft::types::LogId;
 use raftlookupd_storage::fs::sync::observe_syncs;
+use raftlookupd_storage::registry::values::MemberId;
 
-use super::clients::find_writes;
 use super::context::{between, choose, one_in};
 
 /// A file is read up to the first chunk that is all zeros: the rest is the preallocated space of the log.
@@ -39,8 +40,12 @@ pub struct FileSystem(Arc<Mutex<State>>);
 struct State {
     root: PathBuf,
     synced: Image,
-    /// The clients' writes that have ever been durable here, also on an earlier disk.
-    durable_writes: BTreeSet<usize>,
+    /// The entries that were appended, but not found in a synced segment yet, each with its member and its bytes.
+    awaited_entries: Vec<(LogId, MemberId, Vec<u8>)>,
+    /// The entries that have ever been durable here, also on an earlier disk.
+    durable_entries: BTreeSet<(LogId, MemberId)>,
+    /// Whether the log was truncated after the last sync of a segment.
+    awaits_truncation: bool,
     /// The number of syncs that still complete before the power fails.
     syncs_left: Option<u64>,
     /// Everything that was written when the power failed. The process runs until the end of its tick, without effect.
@@ -54,6 +59,8 @@ type Inode = u64;
 struct Image {
     files: BTreeMap<Inode, Contents>,
     directories: BTreeMap<Inode, BTreeMap<OsString, Entry>>,
+    /// The files that are segments of the log.
+    segments: BTreeSet<Inode>,
 }
 
 #[derive(Clone, Copy)]
@@ -85,8 +92,24 @@ impl FileSystem {
         self.0.lock().reload();
     }
 
-    pub fn has_ever_synced(&self, write: usize) -> bool {
-        self.0.lock().durable_writes.contains(&write)
+    /// Looks for the bytes of an entry in the log's next syncs.
+    pub fn await_entry(&self, entry: LogId, member: MemberId, bytes: Vec<u8>) {
+        self.0.lock().awaited_entries.push((entry, member, bytes));
+    }
+
+    /// The members of this host at which an awaited entry has ever been durable.
+    pub fn holders_of(&self, entry: LogId) -> Vec<MemberId> {
+        let durable = &self.0.lock().durable_entries;
+        let holders = durable.range((entry, 0)..=(entry, MemberId::MAX));
+        holders.map(|(_, member)| *member).collect()
+    }
+
+    pub fn await_truncation(&self) {
+        self.0.lock().awaits_truncation = true;
+    }
+
+    pub fn awaits_truncation(&self) -> bool {
+        self.0.lock().awaits_truncation
     }
 
     /// Attributes the following syncs of this thread to a file system.
@@ -157,21 +180,34 @@ impl State {
         fs::create_dir_all(&self.root).unwrap();
         (self.synced, self.syncs_left, self.at_power_failure) = Default::default();
         self.record_synced(None);
+        (self.awaited_entries, self.awaits_truncation) = Default::default();
     }
 
     /// Records a sync of one inode, or of all.
     fn record_synced(&mut self, only: Option<Inode>) {
         let image = Image::read(&self.root, only);
         for (inode, contents) in image.files {
-            // The log is synced very often, so the chunks that it had before are not searched again.
-            let old = self.synced.files.remove(&inode).unwrap_or_default();
-            let chunks = old.bytes.chunks(256).zip(contents.bytes.chunks(256));
-            let unchanged = chunks.take_while(|(old, new)| old == new).count();
-            let changed = &contents.bytes[256 * unchanged.saturating_sub(1)..];
-            self.durable_writes.extend(find_writes(changed));
+            if image.segments.contains(&inode) {
+                self.record_synced_segment(inode, &contents);
+            }
             self.synced.files.insert(inode, contents);
         }
         self.synced.directories.extend(image.directories);
+    }
+
+    fn record_synced_segment(&mut self, inode: Inode, contents: &Contents) {
+        self.awaits_truncation = false;
+        // The log is synced very often, so the chunks that it had before are not searched again.
+        let old = self.synced.files.remove(&inode).unwrap_or_default();
+        let chunks = old.bytes.chunks(256).zip(contents.bytes.chunks(256));
+        let unchanged = chunks.take_while(|(old, new)| old == new).count();
+        let changed = &contents.bytes[256 * unchanged.saturating_sub(1)..];
+        self.awaited_entries.retain(|(entry, member, bytes)| {
+            let is_durable = changed.windows(bytes.len()).any(|found| found == bytes);
+            self.durable_entries
+                .extend(is_durable.then_some((*entry, *member)));
+            !is_durable
+        });
     }
 
     fn cut_power(&mut self) {
@@ -194,7 +230,11 @@ impl Image {
                 if is_directory {
                     directories.push((entry.path(), inode));
                 } else if is_wanted(inode) {
-                    image.files.insert(inode, read_file(&entry.path()));
+                    let path = entry.path();
+                    image.files.insert(inode, read_file(&path));
+                    image
+                        .segments
+                        .extend((path.extension() == Some("log".as_ref())).then_some(inode));
                 }
                 names.insert(
                     entry.file_name(),

@@ -18,7 +18,7 @@ use super::world::{CLIENT_TIMEOUT, Host, Settings, World};
 const READ_PROBE_DELAY: Time = 900;
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+pub enum Step {
     /// A fault of one host, which is repaired sooner or later, or not at all.
     Break(Fault),
     /// Some or all hosts lose power at the same moment, and start again.
@@ -28,6 +28,8 @@ enum Step {
     Transfer,
     Add,
     Remove,
+    /// Another machine gets the name of a voter. The old machine may still return.
+    Replace,
     Wipe,
     Restore,
     /// A member catches up, and a second fault strikes as it has done so.
@@ -37,7 +39,7 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub enum Fault {
     Crash,
     PowerFailure,
     Shutdown,
@@ -49,7 +51,13 @@ enum Fault {
     Links(LinkFault),
 }
 
-const FAULTS: [Fault; 16] = [
+impl Fault {
+    pub fn ends_process(self) -> bool {
+        matches!(self, Fault::Crash | Fault::PowerFailure | Fault::Shutdown)
+    }
+}
+
+pub const FAULTS: [Fault; 16] = [
     Fault::Crash,
     Fault::Crash,
     Fault::PowerFailure,
@@ -68,7 +76,7 @@ const FAULTS: [Fault; 16] = [
     Fault::Links(LinkFault::LossPercent(20)),
 ];
 
-const OPERATIONS: [Step; 13] = [
+const OPERATIONS: [Step; 14] = [
     Step::Blackout,
     Step::Blackout,
     Step::Blackout,
@@ -77,6 +85,7 @@ const OPERATIONS: [Step; 13] = [
     Step::Add,
     Step::Add,
     Step::Remove,
+    Step::Replace,
     Step::Wipe,
     Step::Restore,
     Step::Restore,
@@ -88,6 +97,9 @@ const OPERATIONS: [Step; 13] = [
 pub fn play_random_history() -> World {
     if one_in(8) {
         return play_operator_request();
+    }
+    if one_in(2) {
+        return play_aimed_history();
     }
     let mut world = random_cluster(choose(&[3, 3, 5]));
     if world.settings.read_lease {
@@ -107,9 +119,29 @@ pub fn play_random_history() -> World {
     } else {
         world.check_health();
     }
+    world.require_final_health();
+    world
+}
+
+/// Plays a history whose faults are aimed at the steps of Raft.
+pub fn play_aimed_history() -> World {
+    let mut world = World::new(Settings {
+        snapshot_count: choose(&[2, 5, 20, 5_000]),
+        ..random_settings(choose(&[3, 3, 3, 4, 5]))
+    });
     world.require_recovery(HEALTH_DELAY);
-    world.run_for(READ_PROBE_DELAY);
-    world.require_true_health();
+    let faults = [choose(&FAULTS)];
+    for _ in 0..between(2..=5) {
+        world.is_idle = one_in(3);
+        world.play_aimed_round(&faults);
+        if !one_in(4) {
+            world.require_recovery(HEALTH_DELAY);
+        }
+    }
+    if one_in(2) {
+        world.check_liveness();
+    }
+    world.require_final_health();
     world
 }
 
@@ -130,20 +162,43 @@ pub fn play_repair() -> World {
 
 /// Starts a cluster with random settings, and waits until it is healthy.
 fn random_cluster(voters: usize) -> World {
+    let mut world = World::new(random_settings(voters));
+    world.require_recovery(HEALTH_DELAY);
+    world
+}
+
+pub fn random_settings(voters: usize) -> Settings {
     let read_lease = one_in(3);
-    let mut world = World::new(Settings {
+    Settings {
         read_lease,
         snapshot_count: choose(&[20, 5_000]),
         // A lease must outlast a round trip to be of use.
         max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
         max_sync_time: choose(&[0, 3, 15]),
         ..Settings::with_voters(voters)
-    });
-    world.require_recovery(HEALTH_DELAY);
-    world
+    }
 }
 
 impl World {
+    /// Repairs everything, and checks the health that the members then report. This crashes members, so the history
+    /// must end here.
+    pub fn require_final_health(&mut self) {
+        self.require_recovery(HEALTH_DELAY);
+        self.run_for(READ_PROBE_DELAY);
+        self.require_true_health();
+    }
+
+    /// A host that is no voter.
+    pub fn spare_host(&self) -> Option<HostId> {
+        let mut hosts = shuffled(0..HOSTS).into_iter();
+        hosts.find(|host| !self.voters.contains(host))
+    }
+
+    /// Large clusters are slow to simulate, so a cluster grows by two voters at most.
+    pub fn may_grow(&self) -> bool {
+        self.voters.len() < self.settings.voters + 2
+    }
+
     fn take_random_steps(&mut self) {
         let faults: Vec<Fault> = (0..between(1..=3)).map(|_| choose(&FAULTS)).collect();
         let mut steps: Vec<Step> = faults.iter().copied().map(Step::Break).collect();
@@ -180,7 +235,7 @@ impl World {
         }
     }
 
-    fn take_step(&mut self, step: Step, faults: &[Fault]) {
+    pub fn take_step(&mut self, step: Step, faults: &[Fault]) {
         self.update_voters();
         let host = self.any_voter();
         let responds = |voter: &HostId| self.inspect(*voter, |_| ()).is_some();
@@ -188,9 +243,7 @@ impl World {
             .into_iter()
             .find(responds)
             .unwrap_or(host);
-        let spare = shuffled(0..HOSTS)
-            .into_iter()
-            .find(|host| !self.voters.contains(host));
+        let spare = self.spare_host();
         let may_change = self.pending_change.is_none();
         match (step, spare) {
             (Step::Break(fault), _) => {
@@ -205,9 +258,10 @@ impl World {
                 }
             }
             (Step::Transfer, _) => self.transfer_leadership(at, host),
-            (Step::Add, Some(spare)) if may_change => self.add(at, spare),
+            (Step::Add, Some(spare)) if may_change && self.may_grow() => self.add(at, spare),
             (Step::Remove, _) if may_change && self.voters.len() > 2 => self.remove(at, host),
             (Step::Add | Step::Remove, _) => {}
+            (Step::Replace, _) => self.replace_machine(),
             (Step::Wipe, _) => self.lose_data(false, faults),
             (Step::Restore, _) => self.lose_data(true, faults),
             (Step::InterruptRecovery, _) => self.interrupt_recovery(faults),
@@ -220,6 +274,17 @@ impl World {
             2 * SECOND,
             2 * SECOND,
         ]));
+    }
+
+    /// The cluster is healthy beforehand, so that the other voters are a quorum without the old machine.
+    fn replace_machine(&mut self) {
+        self.require_recovery(HEALTH_DELAY);
+        if let Some(new) = self.spare_host().filter(|_| self.voters.len() >= 3) {
+            let old = self.choose_victim();
+            choose(&[World::crash, World::cut_power])(self, old);
+            self.run_for(choose(&[0, between(0..=4 * SECOND)]));
+            self.replace(old, new);
+        }
     }
 
     /// Prefers the leader, whose faults matter most.
@@ -246,7 +311,7 @@ impl World {
             let stops_at_ack = one_in(2);
             for _ in 0..between(1..=4 * round_trip) {
                 self.tick();
-                if stops_at_ack && self.clients.has_new_ack_from(victim) {
+                if stops_at_ack && self.clients.has_new_ack_from(&self.name(victim)) {
                     break;
                 }
             }
@@ -365,13 +430,13 @@ impl World {
         );
     }
 
-    fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
+    pub fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
         self.inject(host, fault);
         let duration = choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER]);
         self.hosts[host].repair_at = Some(now() + duration);
     }
 
-    fn inject(&mut self, host: HostId, fault: Fault) {
+    pub fn inject(&mut self, host: HostId, fault: Fault) {
         match fault {
             Fault::Crash => self.crash(host),
             Fault::PowerFailure if one_in(2) => self.cut_power(host),
@@ -454,11 +519,14 @@ impl World {
     }
 
     /// Repairs a majority, and breaks all other members for good.
-    fn check_liveness(&mut self) {
+    pub fn check_liveness(&mut self) {
         self.update_voters();
         let majority = self.choose_majority();
         let members: BTreeSet<HostId> = self.possible_voters().flatten().copied().collect();
-        majority.iter().for_each(|host| self.repair(*host));
+        for host in majority.iter().copied() {
+            self.repair(host);
+            self.start_if_replaced(host);
+        }
         for host in members.into_iter().filter(|host| !majority.contains(host)) {
             self.hosts[host].repair_at = None;
             // Behind one-way links, a member is of no use but can still disturb the majority.

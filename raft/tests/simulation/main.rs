@@ -8,9 +8,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`histories`], [`scripts`] | random histories, and those that chance rarely finds |
+//! | [`histories`], [`lives`], [`scripts`] | short and long random histories, and those that chance rarely finds |
+//! | [`invariants`] | what must hold after each step of Raft; it relies on [`observer`], [`entries`] and [`results`] |
 //! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`], [`timing`] | what must hold in every history |
-//! | [`world`], [`faults`], [`operator`] | the cluster, and what can be done to it |
+//! | [`world`], [`faults`], [`aimed_faults`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`tls`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test program
@@ -18,19 +19,25 @@
 #[cfg(not(tokio_unstable))]
 compile_error!("RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cfg tokio_unstable");
 
+mod aimed_faults;
 mod clients;
 mod context;
 mod disk;
+mod entries;
 mod faults;
 mod file_system;
 mod histories;
+mod invariants;
+mod lives;
 mod network;
+mod observer;
 mod operator;
 mod process;
 mod properties;
 mod regions;
 mod repairs;
 mod requests;
+mod results;
 mod scripts;
 mod timing;
 mod tls;
@@ -70,6 +77,18 @@ fn check<T>(seeds: Range<u64>, history: impl Fn() -> T) {
 #[test]
 fn all_properties_hold_in_random_histories() {
     check(seeds(1), play_random_history);
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn all_properties_hold_with_aimed_faults() {
+    check(seeds(12), histories::play_aimed_history);
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn all_properties_hold_in_long_lives() {
+    check(seeds(3), lives::play_long_life);
 }
 
 #[test]

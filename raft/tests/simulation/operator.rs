@@ -9,7 +9,8 @@ use raftlookupd_raft::{
 use tokio::sync::oneshot::Receiver;
 
 use super::context::{HostId, SECOND, Time, name, now};
-use super::network::address;
+use super::network::{HOSTS, address};
+use super::observer;
 use super::world::World;
 
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
@@ -24,39 +25,92 @@ pub type Response = Receiver<Result<AffectedMember, Error>>;
 /// A change of the voters whose outcome is not known yet.
 pub struct PendingChange {
     voters: BTreeSet<HostId>,
-    response: Response,
+    /// `None` for a replacement, which needs no request.
+    request: Option<MembershipChange>,
+    /// `None` unless there is exactly one request, whose refusal ends the change.
+    response: Option<Response>,
     requested_at: Time,
 }
 
 impl World {
     /// Asks the member `at` to add a host, and starts that host with an empty data path.
     pub fn add(&mut self, at: HostId, host: HostId) {
-        let (name, address) = (name(host), address(host).to_string());
-        if self.change_voters(at, host, MembershipChange::Add { name, address }) {
-            self.wipe(host);
+        // A voter may have got the host's own name in a replacement.
+        let is_free = |name: &String| self.voters.iter().all(|voter| self.name(*voter) != *name);
+        let name = [host]
+            .into_iter()
+            .chain(0..HOSTS)
+            .map(name)
+            .find(is_free)
+            .unwrap();
+        let change = MembershipChange::Add {
+            name: name.clone(),
+            address: address(host).to_string(),
+        };
+        if self.change_voters(at, host, change) {
+            self.start_new_machine(host, name);
         }
     }
 
+    /// Starts a host with an empty data path, under the name of a voter that is down.
+    pub fn replace(&mut self, old: HostId, new: HostId) {
+        tracing::info!("replace {} by {}", name(old), name(new));
+        assert!(self.pending_change.is_none());
+        self.hosts[old].is_replaced = true;
+        self.pending_change = Some(PendingChange {
+            voters: &self.voters ^ &BTreeSet::from([old, new]),
+            request: None,
+            response: None,
+            requested_at: now(),
+        });
+        self.start_new_machine(new, self.name(old));
+    }
+
+    fn start_new_machine(&mut self, host: HostId, name: String) {
+        self.stop(host);
+        self.hosts[host].member_name = name;
+        self.wipe(host);
+    }
+
     pub fn remove(&mut self, at: HostId, host: HostId) {
-        let (member, force) = (name(host), false);
+        let (member, force) = (self.name(host), false);
         self.change_voters(at, host, MembershipChange::Remove { member, force });
     }
 
     pub fn transfer_leadership(&mut self, at: HostId, to: HostId) {
-        self.request_change(at, MembershipChange::TransferLeader { to: Some(name(to)) });
+        self.request_change(
+            at,
+            MembershipChange::TransferLeader {
+                to: Some(self.name(to)),
+            },
+        );
     }
 
     /// Requests a change that adds or removes `host`. Returns whether the request was sent.
     fn change_voters(&mut self, at: HostId, host: HostId, change: MembershipChange) -> bool {
         assert!(self.pending_change.is_none());
-        self.pending_change = self
-            .request_change(at, change)
-            .map(|response| PendingChange {
-                voters: &self.voters ^ &BTreeSet::from([host]),
-                response,
-                requested_at: now(),
-            });
+        self.pending_change =
+            self.request_change(at, change.clone())
+                .map(|response| PendingChange {
+                    request: Some(change),
+                    voters: &self.voters ^ &BTreeSet::from([host]),
+                    response: Some(response),
+                    requested_at: now(),
+                });
         self.pending_change.is_some()
+    }
+
+    /// Repeats the request of the pending change, as an operator does after an unknown outcome. Returns whether there is one.
+    pub fn repeat_request(&mut self, at: HostId) -> bool {
+        self.update_voters();
+        let Some(change) = &mut self.pending_change else {
+            return false;
+        };
+        if let Some(request) = change.request.clone() {
+            (change.response, change.requested_at) = (None, now());
+            self.request_change(at, request);
+        }
+        true
     }
 
     /// Requests a change as soon as the member has started, and waits for the response.
@@ -89,10 +143,13 @@ impl World {
     ) -> Option<Response> {
         self.request(at, |node| async move {
             tracing::info!("cluster {change}");
+            let number =
+                observer::with(|observer| observer.invariants.requests.begin(change.clone()));
             let result = node
                 .change_membership(change.clone(), Duration::from_millis(timeout))
                 .await;
             tracing::info!("cluster {change}: {result:?}");
+            observer::with(|observer| observer.check_result(number, &result));
             result
         })
     }
@@ -122,7 +179,7 @@ impl World {
                 status
                     .members
                     .iter()
-                    .any(|member| member.name == name(host))
+                    .any(|member| member.peer_address == address(host).to_string())
             };
             status.applied_index == status.last_log_index
                 && has_voters(&status, &change.voters)
@@ -130,8 +187,8 @@ impl World {
         });
         if is_committed {
             self.voters = self.pending_change.take().unwrap().voters;
-        } else if let Ok(Err(Error::NoQuorum | Error::ChangeRejected(_))) =
-            change.response.try_recv()
+        } else if let Some(Ok(Err(Error::NoQuorum | Error::ChangeRejected(_)))) =
+            change.response.as_mut().map(Receiver::try_recv)
         {
             self.abandon_change();
         }
@@ -161,6 +218,10 @@ impl World {
 /// Whether a member's voters are exactly these hosts.
 fn has_voters(status: &Status, hosts: &BTreeSet<HostId>) -> bool {
     let voters = status.members.iter().filter(|member| member.is_voter);
-    let names: BTreeSet<String> = voters.map(|member| member.name.clone()).collect();
-    names == hosts.iter().copied().map(name).collect()
+    let addresses: BTreeSet<String> = voters.map(|member| member.peer_address.clone()).collect();
+    addresses
+        == hosts
+            .iter()
+            .map(|host| address(*host).to_string())
+            .collect()
 }

@@ -1,6 +1,7 @@
-//! States what a cluster promises, apart from linearizability, which [`clients`](super::clients) checks.
+//! States what a cluster promises, apart from linearizability, which [`clients`](super::clients) checks, and Raft's
+//! [`invariants`](super::invariants).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftlookupd_raft::health::Health;
@@ -63,8 +64,16 @@ impl World {
 
     /// **Health returns.** Repairs all faults, after which every voter reports a healthy cluster within the limit.
     pub fn require_recovery(&mut self, limit: Time) {
-        (0..HOSTS).for_each(|host| self.repair(host));
+        let aimed = self.disarm();
+        for host in 0..HOSTS {
+            // While the old machine runs, it keeps its name.
+            if self.hosts[host].is_replaced {
+                self.stop(host);
+            }
+            self.repair(host);
+        }
         self.require_health(limit);
+        self.arm(aimed);
     }
 
     /// Every voter reports a healthy cluster with the full failure tolerance, within the limit.
@@ -150,24 +159,6 @@ impl World {
         self.request(host, |node| async move {
             node.health(Duration::from_secs(1)).await
         })
-    }
-
-    /// **Durability.** A majority has synced a write before a client learns of it. A power failure at the worst moment
-    /// would show the same, but chance rarely finds that moment.
-    ///
-    /// This is a lower bound. It leaves out the writes of cycles, counts learners and any synced file that has ever held
-    /// the topic, and takes the majority of the smallest set of voters so far. Power failures test the rest.
-    pub fn check_durability(&mut self) {
-        let sizes = self.possible_voters().map(BTreeSet::len);
-        self.min_voters = sizes.fold(self.min_voters, usize::min);
-        for write in self.clients.take_newly_visible() {
-            let has_synced = |host: &HostId| self.hosts[*host].file_system.has_ever_synced(write);
-            let hosts: Vec<HostId> = (0..HOSTS).filter(has_synced).collect();
-            assert!(
-                2 * hosts.len() > self.min_voters,
-                "write {write} has taken effect, but only {hosts:?} have synced it"
-            );
-        }
     }
 
     /// **Data is kept.** A member sets its data aside only if it was restored from a copy, and a quorum without it has

@@ -112,7 +112,7 @@ impl World {
             config.name = name(member);
             config.bootstrap_mode = BootstrapMode::InitialCluster(listed.iter().cloned().collect());
         });
-        self.clients.record_start(member);
+        self.clients.record_start(&name(member));
         let deadline = now() + REPAIR_TIMEOUT;
         while !self
             .status_of(at)

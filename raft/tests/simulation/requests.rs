@@ -159,8 +159,6 @@ impl Request<'_> {
     fn remove(&mut self, host: HostId) {
         let (member, force) = (name(host), false);
         self.world.hosts[host].expected_error = Some(REMOVED_ERROR);
-        // A removal takes effect before its response arrives.
-        self.world.min_voters -= 1;
         if self
             .send(MembershipChange::Remove { member, force }, Some(host))
             .is_some()
@@ -169,7 +167,6 @@ impl Request<'_> {
             self.require_healthy_leader();
         } else {
             self.world.hosts[host].expected_error = None;
-            self.world.min_voters += 1;
             let illness = self.ill.get(&host);
             assert!(
                 !illness.is_some_and(|it| STORES_NOTHING.contains(it)),

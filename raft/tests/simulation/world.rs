@@ -1,7 +1,7 @@
 //! Runs the hosts of a cluster and its clients in virtual time, and restarts members as a service manager would.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use super::context::{self, HostId, SECOND, Time, between, choose, name, now, one
 use super::disk::Space;
 use super::file_system::FileSystem;
 use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
+use super::observer;
 use super::operator::PendingChange;
 use super::process::Process;
 use super::properties::RECOVERY_TIMEOUT;
@@ -59,11 +60,17 @@ impl Settings {
 
 /// A machine.
 pub struct Host {
+    /// The name of its member. It differs from the host's own after a replacement.
+    pub member_name: String,
     pub process: Option<Process>,
     pub file_system: FileSystem,
     /// Whether a fault has ended its member, which a repair starts again.
     pub is_down: bool,
+    /// Whether another machine has got its member's name. Repairs then no longer start it.
+    pub is_replaced: bool,
     pub is_paused: bool,
+    /// Whether the power fails before its next repair.
+    pub is_reset_at_repair: bool,
     /// How long its syncs take without a fault.
     sync_time: Time,
     /// How much longer they take now.
@@ -88,11 +95,14 @@ pub struct Host {
 type Configure = Box<dyn Fn(&mut MemberConfig)>;
 
 impl Host {
-    fn new(data_path: PathBuf, sync_time: Time) -> Host {
+    fn new(name: String, directory: &Path, sync_time: Time) -> Host {
         Host {
+            file_system: FileSystem::new(directory.join(&name)),
+            member_name: name,
             process: None,
-            file_system: FileSystem::new(data_path),
             is_down: false,
+            is_replaced: false,
+            is_reset_at_repair: false,
             is_paused: false,
             sync_time,
             disk_latency: 0,
@@ -106,6 +116,17 @@ impl Host {
             expected_error: None,
         }
     }
+
+    /// Whether its member runs, or can return.
+    pub fn is_in_use(&self) -> bool {
+        self.process.is_some() || self.is_down || self.is_replaced
+    }
+
+    /// Whether its member does not run, or its disk is slow or full.
+    pub fn is_faulty(&self) -> bool {
+        let has_good_disk = self.disk_latency == 0 && matches!(self.space, Space::Plenty);
+        self.process.is_none() || self.is_paused || !has_good_disk
+    }
 }
 
 pub struct World {
@@ -117,8 +138,6 @@ pub struct World {
     /// The voters before the pending change.
     pub voters: BTreeSet<HostId>,
     pub pending_change: Option<PendingChange>,
-    /// The smallest number of voters that the cluster may have had so far.
-    pub min_voters: usize,
     pub settings: Settings,
     next_write_at: Time,
     /// A member that is read in every millisecond, and until when.
@@ -134,12 +153,8 @@ impl World {
         let dir = TempDir::with_prefix_in(DIRECTORY_PREFIX, "/dev/shm")
             .or_else(|_| TempDir::with_prefix(DIRECTORY_PREFIX))
             .unwrap();
-        let new_host = |host| {
-            Host::new(
-                dir.path().join(name(host)),
-                between(0..=settings.max_sync_time),
-            )
-        };
+        let new_host =
+            |host| Host::new(name(host), dir.path(), between(0..=settings.max_sync_time));
         let mut world = World {
             hosts: std::array::from_fn(new_host),
             network: Network::new(settings.max_delay),
@@ -147,12 +162,18 @@ impl World {
             is_idle: false,
             voters: (0..settings.voters).collect(),
             pending_change: None,
-            min_voters: settings.voters,
             settings,
             next_write_at: 0,
             read_burst: (0, 0),
             dir,
         };
+        observer::reset(
+            world
+                .hosts
+                .iter()
+                .map(|host| host.file_system.clone())
+                .collect(),
+        );
         (0..settings.voters).for_each(|host| world.start(host));
         world
     }
@@ -161,15 +182,20 @@ impl World {
         self.dir.path().join(name(host))
     }
 
+    /// The name of the member on a host.
+    pub fn name(&self, host: HostId) -> String {
+        self.hosts[host].member_name.clone()
+    }
+
     pub fn start(&mut self, host: HostId) {
         tracing::info!("start {}", name(host));
         let listed = self.voters.iter().copied().chain([host]);
-        let listed = listed.map(|host| (name(host), address(host).to_string()));
+        let listed = listed.map(|host| (self.name(host), address(host).to_string()));
         let [min_election_timeout, max_election_timeout] =
             self.settings.election_timeout.map(Duration::from_millis);
         // The other timeouts are the program's defaults. Whatever depends on the real machine is off.
         let mut config = MemberConfig {
-            name: name(host),
+            name: self.name(host),
             data_path: self.data_path(host),
             peer_listener: None,
             peer_broadcast_address: address(host).to_string(),
@@ -200,7 +226,7 @@ impl World {
         }
         self.restore_power(host);
         let process = Process::start(host, config, &self.network, &self.hosts[host].file_system);
-        self.clients.record_start(host);
+        self.clients.record_start(&self.name(host));
         self.hosts[host].process = Some(process);
         self.hosts[host].is_down = false;
     }
@@ -210,7 +236,14 @@ impl World {
         if let Some(process) = self.hosts[host].process.take() {
             let started_at = process.started_at;
             drop(process);
-            self.clients.record_crash(host);
+            let is_namesake = |other: &Host| other.member_name == self.hosts[host].member_name;
+            if !self
+                .hosts
+                .iter()
+                .any(|other| other.process.is_some() && is_namesake(other))
+            {
+                self.clients.record_crash(&self.name(host));
+            }
             self.check_data_is_kept(host, started_at);
         }
     }
@@ -242,11 +275,12 @@ impl World {
                 self.repair(host);
             }
             self.tick_host(host);
+            self.complete_strikes(host);
         }
-        self.check_durability();
     }
 
     fn tick_host(&mut self, id: HostId) {
+        let is_replacing = self.hosts.iter().any(|host| host.is_replaced);
         let host = &mut self.hosts[id];
         let Some(process) = host.process.as_mut().filter(|_| !host.is_paused) else {
             return;
@@ -266,6 +300,10 @@ impl World {
             Some(Error::DataPathOutdated(_)) => {
                 self.stop(id);
                 self.start(id);
+            }
+            // The machine that it was to replace has returned first.
+            Some(Error::Membership(reason)) if is_replacing && reason.contains("is running at") => {
+                self.crash(id);
             }
             // A member whose batch is refused before it hears of its removal names that as one of the possible causes.
             Some(error @ (Error::Removed(_) | Error::Membership(_))) => {

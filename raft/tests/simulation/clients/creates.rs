@@ -20,25 +20,24 @@ const MAX_REQUEST_AGE: Time = 6 * SECOND;
 /// A read lease outlives the leader that has granted it, by less than this.
 const MAX_LEASE_DURATION: Time = 10;
 
-/// The topic of a write, which is easy to find among the bytes of a file.
+/// The longest timeout of a call that submits a batch.
+const MAX_CALL_DURATION: Time = 4 * SECOND;
+
+const TOPIC_PREFIX: &str = "write";
+
+/// The topic of a write.
 pub fn topic(index: usize) -> String {
-    format!("write{index}.")
+    format!("{TOPIC_PREFIX}{index}")
 }
 
-/// The writes whose topics occur in these bytes.
-pub fn find_writes(bytes: &[u8]) -> impl Iterator<Item = usize> {
-    bytes.split(|byte| *byte == b'w').filter_map(|rest| {
-        let rest = rest.strip_prefix(b"rite")?;
-        let end = rest.iter().position(|byte| *byte == b'.')?;
-        str::from_utf8(&rest[..end]).ok()?.parse().ok()
-    })
+/// The write that has created a topic.
+pub fn index_of(topic: &str) -> usize {
+    topic.strip_prefix(TOPIC_PREFIX).unwrap().parse().unwrap()
 }
 
 #[derive(Default)]
 pub struct Creates {
     writes: Vec<Write>,
-    /// The writes that were acknowledged or first read since this was last emptied.
-    pub newly_visible: Vec<usize>,
     /// The results of the reads, by their number of topics. Each says for each write whether it is included.
     reads: BTreeMap<usize, Vec<bool>>,
 }
@@ -70,7 +69,6 @@ impl Creates {
 
     pub fn acknowledge(&mut self, index: usize, now: Moment) {
         self.writes[index].visible_since.get_or_insert(now);
-        self.newly_visible.push(index);
     }
 
     pub fn refuse(&mut self, index: usize) {
@@ -95,6 +93,18 @@ impl Creates {
         }
     }
 
+    /// A call whose connection has broken is repeated on a new one, so it can still reach the leader's next process.
+    pub fn record_start(&mut self, member: &str, now: Time) {
+        for write in &mut self.writes {
+            let is_in_call = write
+                .given_up_at
+                .is_some_and(|at| now < at + MAX_CALL_DURATION);
+            if is_in_call && write.leader.as_deref() == Some(member) {
+                (write.leader_crashed_at, write.void_because) = (None, None);
+            }
+        }
+    }
+
     pub fn check_read(&mut self, read: Range<Moment>, began_at: Time, topics: &[usize]) {
         let mut included = vec![false; self.writes.len()];
         // The read takes effect after each write that it includes.
@@ -104,10 +114,7 @@ impl Creates {
             if let Some(reason) = write.void_because {
                 panic!("write {index} was {reason}, and then read");
             }
-            if write.visible_since.is_none() {
-                write.visible_since = Some(read.end);
-                self.newly_visible.push(index);
-            }
+            write.visible_since.get_or_insert(read.end);
             earliest = earliest.max(write.began);
             latest_write_at = latest_write_at.max(write.began_at);
             included[index] = true;

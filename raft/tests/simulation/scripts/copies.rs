@@ -5,6 +5,7 @@ use super::play;
 use super::steps::{act_as, create_topic, play_idle};
 use crate::context::{HostId, SECOND, between, one_in};
 use crate::faults::LinkFault;
+use crate::observer::allow_fork_of_restored_quorum;
 use crate::properties::HEALTH_DELAY;
 use crate::world::{Settings, World};
 use crate::{check, seeds};
@@ -98,6 +99,7 @@ fn members_that_are_all_restored_accept_one_another() {
             world.commit(host, &create_topic(&format!("t{host}")));
             world.run_for(SECOND);
         }
+        allow_fork_of_restored_quorum();
         (0..3).for_each(|host| world.restore(host));
         world.require_recovery(HEALTH_DELAY);
         (0..3).for_each(|host| world.commit(host, &create_topic("after")));

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND, name};
+use crate::observer::allow_fork_of_restored_quorum;
 use crate::properties::HEALTH_DELAY;
 use crate::world::World;
 
@@ -47,6 +48,7 @@ fn a_member_that_returns_to_a_restored_majority_waits_for_the_operator() {
         world.require_recovery(HEALTH_DELAY);
         world.run_for(SECOND);
         world.shut_down(2);
+        allow_fork_of_restored_quorum();
         (0..2).for_each(|host| world.restore(host));
         world.commit(0, &create_topic("restored"));
         // The restored members must keep their data, and the fork is still recognized after a restart.
@@ -79,6 +81,7 @@ fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
         world.crash(restored);
         // After a crash, it might not know that its last entry is committed.
         world.shut_down(former);
+        allow_fork_of_restored_quorum();
         world.restore(restored);
         world.hosts[restored].is_restored = false;
         world.start_with(behind, |config| config.snapshot_count = 10);

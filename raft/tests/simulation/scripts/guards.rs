@@ -95,7 +95,6 @@ fn a_learner_that_gets_no_entries_after_it_has_caught_up_is_not_promoted() {
 #[ignore = "run by tests/run long"]
 fn of_two_concurrent_removals_the_second_is_judged_after_the_first() {
     play(|world, leader, [a, b, _]| {
-        world.min_voters = 3;
         let responses = [a, b].map(|host| {
             world.hosts[host].expected_error = Some(REMOVED_ERROR);
             world.request_change(leader, remove(host, false))

@@ -6,21 +6,18 @@ use super::steps::{act_as, create_topic, play_idle};
 use crate::context::{FOREVER, HostId, SECOND};
 use crate::disk::Space;
 use crate::faults::LinkFault;
+use crate::observer;
 use crate::world::World;
 
 /// The host of the first member that is added to a cluster of three.
 const NEW: HostId = 3;
 
 impl World {
-    /// Runs until a member has appended its next membership entry, which is much larger than the others of an idle cluster.
-    fn run_until_membership_entry(&mut self, host: HostId) {
-        loop {
-            let before = self.status_of(host).log_bytes;
-            self.run_until(|world| world.status_of(host).log_bytes > before);
-            if self.status_of(host).log_bytes > before + 100 {
-                return;
-            }
-        }
+    /// Runs until the leader has appended its next membership entry.
+    fn run_until_membership_entry(&mut self) {
+        let count = || observer::with(|observer| observer.invariants.entries.memberships.len());
+        let before = count();
+        self.run_until(|_| count() > before);
     }
 
     /// Keeps the followers from storing entries. They still respond, so their leader keeps appending.
@@ -54,8 +51,8 @@ fn a_replacement_does_not_go_on_before_the_leader_has_its_first_entry_on_disk() 
         hosts[old] = NEW;
         world.start_with(NEW, move |config| act_as(config, old, hosts));
         // The first entry admits the learner.
-        world.run_until_membership_entry(leader);
-        world.run_until_membership_entry(leader);
+        world.run_until_membership_entry();
+        world.run_until_membership_entry();
         world.slow_disk(leader, FOREVER);
         world.run_for(15 * SECOND);
 

@@ -62,7 +62,6 @@ fn a_transfer_whose_election_is_late_is_not_refused() {
                 transfer_to(transferee)
             };
             world.hosts[leader].expected_error = Some(REMOVED_ERROR);
-            world.min_voters = 1;
             let response = world.hang_during_transfer([leader, transferee], change, 4 * SECOND);
             assert!(response.as_ref().unwrap().is_empty(), "it has a result");
             world.repair(transferee);

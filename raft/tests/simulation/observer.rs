@@ -1,0 +1,64 @@
+//! Passes the steps of the members to the [invariants](super::invariants), and to the [fault that is
+//! aimed](super::aimed_faults) at one of them. The state is thread-local, because members report to a plain function.
+
+use std::cell::RefCell;
+
+use raftlookupd_raft::observer::{Observation, observe};
+use raftlookupd_raft::{AffectedMember, Error};
+
+use super::aimed_faults::Aim;
+use super::context::running_host;
+use super::file_system::FileSystem;
+use super::invariants::Invariants;
+
+thread_local! {
+    static OBSERVER: RefCell<Observer> = RefCell::default();
+}
+
+#[derive(Default)]
+pub struct Observer {
+    pub invariants: Invariants,
+    pub aim: Aim,
+    has_forked: bool,
+}
+
+/// Begins to observe a new cluster, whose hosts have these file systems.
+pub fn reset(file_systems: Vec<FileSystem>) {
+    OBSERVER.take();
+    with(|observer| observer.invariants.entries.file_systems = file_systems);
+    observe(|observation| with(|observer| observer.on_step(observation)));
+}
+
+pub fn with<T>(access: impl FnOnce(&mut Observer) -> T) -> T {
+    OBSERVER.with_borrow_mut(access)
+}
+
+/// Stops checking the invariants, in a script that restores a quorum from old copies. Nothing else may opt out.
+pub fn allow_fork_of_restored_quorum() {
+    with(|observer| observer.has_forked = true);
+}
+
+impl Observer {
+    pub fn check_result(&mut self, request: usize, result: &Result<AffectedMember, Error>) {
+        if !self.has_forked {
+            self.invariants.requests.check_result(request, result);
+        }
+    }
+
+    fn on_step(&mut self, observation: Observation<'_>) {
+        let host = running_host().expect("a member takes a step outside of its tick");
+        let file_system = &self.invariants.entries.file_systems[host];
+        // After a power failure, the process runs until the end of its tick, without effect.
+        if self.has_forked || !file_system.has_power() {
+            return;
+        }
+        let (file_system, before) = (
+            file_system.clone(),
+            self.invariants.members.get(&host).copied(),
+        );
+        self.invariants.check(host, observation);
+        if let Some(member) = before {
+            self.aim.on_step(host, member, observation, &file_system);
+        }
+    }
+}
