@@ -30,7 +30,7 @@ jobs:
 
   simulations:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     env:
       # The run number with five zeros, so that each run begins after the seeds of the previous one.
       SIM_FIRST: ${{ github.run_number }}00000
@@ -47,6 +47,9 @@ jobs:
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd-raft --test simulation random_histories
+      - name: Long lives
+        if: ${{ !cancelled() }}
+        run: SIM_SEEDS=200 cargo test --profile checked --locked --package raftlookupd-raft --test simulation -- --include-ignored long_lives
       - name: Requests, repairs and regions
         if: ${{ !cancelled() }}
         run: >-
