@@ -7,3 +7,6 @@ shows 'raftlookupd explain orders' 'nsqd1:4150 is not listed for orders: it is t
 
 # Consumers cannot reach an nsqd: this one listens nowhere
 shows 'raftlookupd doctor' 'nsqd1:4150: '
+
+# Members have different registries
+run 'raftlookupd backup --stale'
