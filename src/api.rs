@@ -535,6 +535,10 @@ pub struct ClusterHealth {
     /// voters), `no_progress`, `silent` or `refusal` (with a `member`), `broken_links` (with `from` and `to`), or `other`.
     /// Later releases may add types.
     #[serde(default)]
+    #[cfg_attr(
+        test,
+        schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")
+    )]
     pub problems: Vec<serde_json::Value>,
     /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
     #[serde(default)]

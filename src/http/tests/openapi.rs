@@ -86,10 +86,14 @@ impl Operation {
                 vec![NSQ_CONTENT_TYPE_HEADER],
                 Some(("application/json", json!(schema(schemas)))),
             ),
-            Content::Other(media_type, headers) => (
-                headers.to_vec(),
-                Some((*media_type, json!({ "type": "string" }))),
-            ),
+            Content::Other(media_type, headers) => {
+                let mut schema = json!({ "type": "string" });
+                // Generated clients would decode it as text.
+                if *media_type == "application/octet-stream" {
+                    schema["format"] = json!("binary");
+                }
+                (headers.to_vec(), Some((*media_type, schema)))
+            }
         };
         if self.has_argument("consistency") && !self.route.ends_with("/watch") {
             headers.extend(STALE_HEADERS);
@@ -307,7 +311,10 @@ const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs wit
 fn simplify(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            if fields.contains_key("format") {
+            if fields
+                .get("format")
+                .is_some_and(|format| format != "binary")
+            {
                 fields.insert("format".into(), "int64".into());
             }
             if fields.contains_key("type") {
