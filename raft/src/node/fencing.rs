@@ -21,6 +21,7 @@ use std::time::Duration;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{FatalError, FatalSender};
 use crate::health::describe_rollback;
+use crate::log_limiter::LogRateLimiter;
 use crate::peer::identity::handshake::{FenceReason, LocalIdentity};
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
@@ -50,6 +51,8 @@ pub(crate) async fn persist_known_peers_periodically(
     verifier: Arc<PeerVerifier>,
     state: Arc<RegistryState>,
 ) {
+    // A full disk fails every attempt.
+    let log_limiter = LogRateLimiter::default();
     loop {
         tokio::time::sleep(KNOWN_PEERS_PERSIST_INTERVAL).await;
         // Unlike the membership, the registry has a removal only once it is committed.
@@ -58,7 +61,9 @@ pub(crate) async fn persist_known_peers_periodically(
         });
         let verifier = verifier.clone();
         let stored = run_blocking(move || Ok(verifier.persist()?)).await;
-        if let Err(error) = stored {
+        if let Err(error) = stored
+            && log_limiter.allows("known peers")
+        {
             tracing::warn!(%error, "could not store the known peers");
         }
     }
