@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_raft::{
-    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, Status,
+    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, NodeHandle, Status,
 };
 use tokio::sync::oneshot::Receiver;
 
@@ -64,6 +64,20 @@ impl World {
             requested_at: now(),
         });
         self.start_new_machine(new, self.name(old));
+    }
+
+    /// If the old machine returns first, it keeps its name, and the new member is removed. A member without any entry
+    /// knows no voter that could tell it so. The operator empties its data path, as the manual says.
+    pub fn empty_removed_replacement(&mut self) {
+        let (Some(change), Some((_, status))) = (&self.pending_change, self.leader()) else {
+            return;
+        };
+        let knows_nobody = |node: &NodeHandle| node.status().members.is_empty();
+        for host in &change.voters - &self.voters {
+            if !is_listed(&status, host) && self.inspect(host, knows_nobody) == Some(true) {
+                self.start_new_machine(host, self.name(host));
+            }
+        }
     }
 
     fn start_new_machine(&mut self, host: HostId, name: String) {
@@ -175,15 +189,11 @@ impl World {
         };
         let is_committed = leader.is_some_and(|(_, status)| {
             // A removal that is interrupted can leave a learner, which the next leader promotes again.
-            let is_listed = |host| {
-                status
-                    .members
-                    .iter()
-                    .any(|member| member.peer_address == address(host).to_string())
-            };
             status.applied_index == status.last_log_index
                 && has_voters(&status, &change.voters)
-                && !(&self.voters - &change.voters).into_iter().any(is_listed)
+                && !(&self.voters - &change.voters)
+                    .into_iter()
+                    .any(|host| is_listed(&status, host))
         });
         if is_committed {
             self.voters = self.pending_change.take().unwrap().voters;
@@ -213,6 +223,14 @@ impl World {
             self.hosts[host].is_down = false;
         }
     }
+}
+
+fn is_listed(status: &Status, host: HostId) -> bool {
+    let address = address(host).to_string();
+    status
+        .members
+        .iter()
+        .any(|member| member.peer_address == address)
 }
 
 /// Whether a member's voters are exactly these hosts.
