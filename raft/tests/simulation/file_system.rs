@@ -186,13 +186,19 @@ impl State {
     /// Records a sync of one inode, or of all.
     fn record_synced(&mut self, only: Option<Inode>) {
         let image = Image::read(&self.root, only);
+        self.synced.directories.extend(image.directories);
         for (inode, contents) in image.files {
-            if image.segments.contains(&inode) {
+            if image.segments.contains(&inode) && self.has_synced_name(inode) {
                 self.record_synced_segment(inode, &contents);
             }
             self.synced.files.insert(inode, contents);
         }
-        self.synced.directories.extend(image.directories);
+    }
+
+    /// Without one, a power failure can lose the file with all its synced contents.
+    fn has_synced_name(&self, inode: Inode) -> bool {
+        let mut entries = self.synced.directories.values().flat_map(BTreeMap::values);
+        entries.any(|entry| entry.inode == inode)
     }
 
     fn record_synced_segment(&mut self, inode: Inode, contents: &Contents) {
