@@ -134,6 +134,29 @@ fn an_nsqd_that_a_balancer_moves_from_a_dead_member_is_not_taken_for_two() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+fn one_endpoint_is_enough_to_see_that_an_nsqd_uses_a_balancer() {
+    let findings = |has_balancer: bool| {
+        let mut cluster = Cluster::prepare(2, &[]);
+        if has_balancer {
+            // Both members then announce 127.0.0.1 with this port.
+            let port = cluster.members[0].tcp_port;
+            cluster.members[1].add_flag(&format!("--tcp-address=127.0.0.2:{port}"));
+        }
+        cluster.start_and_wait();
+        let member = &cluster.members[0];
+        wait_until("the other member has reported its address", || {
+            member.get_with_retry("/cluster/members").json()["members"][1]["tcp_address"]
+                .is_string()
+        });
+        let _nsqd = ImitatedNsqd::start(member, &["orders/billing"]);
+        diagnose(&[member.http_port])
+    };
+    assert_eq!(findings(false), ["members-unasked", "one-member"]);
+    assert_eq!(findings(true), ["members-unasked"]);
+}
+
+#[test]
 fn a_member_that_requires_a_token_is_not_unreachable() {
     let port = mock_http::serve(|_, _| (401, r#"{"message":"UNAUTHORIZED"}"#.into()));
     run_cli(&[port, free_port()], &["doctor"]).expect_stderr(1, "--token-file");
