@@ -342,22 +342,27 @@ fn a_chunk_counts_as_progress_unless_its_leader_was_replaced() {
 #[test]
 fn a_transfer_starts_again_after_a_chunk_that_could_not_be_written() {
     run_in_real_time(async {
-        let member = Member::start_as_follower().await;
-        // No file can be written at the third offset.
-        for (offset, is_accepted) in [
-            (0, true),
-            (1, true),
-            (u64::MAX, false),
-            (2, false),
-            (0, true),
-            (1, true),
-        ] {
-            let Request::InstallSnapshot(chunk) = snapshot_chunk(1, 2, 9) else {
+        let member = Member::start().await;
+        member.handle(3, commit_first_entry(2, 3)).await;
+        let rejects = async |term, leader, offset| {
+            let Request::InstallSnapshot(chunk) = snapshot_chunk(term, leader, 9) else {
                 unreachable!()
             };
             let request = Request::InstallSnapshot(InstallSnapshotRequest { offset, ..chunk });
-            assert_eq!(member.rejects(2, request).await, !is_accepted, "{offset}");
-        }
+            member.rejects(leader, request).await
+        };
+        assert!(!rejects(2, 3, 0).await);
+        assert!(!rejects(2, 3, 1).await);
+        // No file can be written at this offset.
+        assert!(rejects(2, 3, u64::MAX).await);
+        assert!(rejects(2, 3, 2).await);
+
+        // A former leader only gets the current vote in response, so the hole remains.
+        assert!(!rejects(1, 2, 0).await);
+        assert!(rejects(2, 3, 2).await);
+
+        assert!(!rejects(2, 3, 0).await);
+        assert!(!rejects(2, 3, 1).await);
     });
 }
 
