@@ -23,7 +23,7 @@ mod explanation;
 mod handlers;
 mod history;
 pub(crate) mod limits;
-pub mod listing;
+pub(crate) mod listing;
 mod query;
 pub(crate) mod read;
 mod response;

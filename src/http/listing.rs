@@ -41,7 +41,7 @@ const MAX_SMALL_LIST_NAMES: usize = 1000;
 
 /// One of nsqlookupd's read requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Listing {
+pub(crate) enum Listing {
     /// GET /lookup of this topic.
     Lookup(String),
     /// GET /channels of this topic.
@@ -106,7 +106,7 @@ impl Listing {
     }
 
     /// Returns the whole body, and the conditions for reusing it. Returns `None` if the topic is not listed.
-    pub fn to_bytes(
+    pub(super) fn to_bytes(
         &self,
         db: &RegistrationDb,
         pending: &PendingRegistrations,
@@ -171,7 +171,7 @@ impl Listing {
 
 /// The conditions under which a cached response is still correct.
 #[derive(Debug, Clone)]
-pub struct Validity {
+pub(crate) struct Validity {
     /// The response includes all changes up to this revision.
     pub(super) revision: Revision,
     /// Within this range, no tombstone expires and no member that is away becomes hidden.
