@@ -104,7 +104,7 @@ export function strandedBanner(state) {
     h("strong", {},
       group.examples.map((example, index) => [index > 0 && ", ", hostAndPort(example)]), andMore(group.count, group.examples.length),
       ` ${group.count === 1 ? "is" : "are"} connected to no working member. `),
-    `${consequence} If it is still running, bring its member back. Unless it uses a load balancer, you can also connect it to the other members:`,
+    `${consequence} If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also connect it to the other members:`,
     h("code", { class: "command" }, "raftlookupd nsqds update --yes"));
   return h("div", {}, stranded && [
     warning(stranded.hidden, "Such an nsqd is hidden from lookups, so new consumers get none of its messages."),

@@ -224,7 +224,8 @@ fn describe_stranded(stranded: &StrandedNsqds) -> String {
         (group.count > 0).then(|| {
             format!(
                 "warning: {names} {verb} connected to no working member\n  {consequence}\n  \
-                 If it is still running, bring its member back, or run raftlookupd nsqds update --yes, unless it uses a load balancer.\n"
+                 If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also run \
+                 raftlookupd nsqds update --yes.\n"
             )
         })
     };

@@ -154,7 +154,7 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
         let problem = "is still listed, but connected to no member".into();
         let advice = format!(
             "New topics of this nsqd are not listed, and while its members are down, it {LEAVES_LOOKUPS}. After a \
-             member's restart, wait half a minute. {}",
+             member's restart, or behind a load balancer, wait half a minute. {}",
             advise_on_stranded(evidence)
         );
         add(Kind::NoMember, problem, &advice);
