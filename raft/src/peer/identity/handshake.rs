@@ -156,7 +156,7 @@ pub(crate) enum ConnectionRefusal {
     /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
         "member {id} is recorded at {address}, but cannot be reached there: {reason}. A moved member's new address \
-         is recorded once the leader has reached it, unless its --peer-broadcast-address still has the old one"
+         is recorded once the leader has reached it. If that does not happen, correct its --peer-broadcast-address"
     )]
     DialBackFailed {
         id: MemberId,
