@@ -182,6 +182,22 @@ fn an_unknown_claim_may_be_visible_after_another_session_unregistered() {
 }
 
 #[test]
+fn only_an_unknown_claim_may_list_an_nsqd_again_and_only_until_its_deadline() {
+    let history = |second_response| {
+        let mut listing = Listing::new(2);
+        let mut writes = listing.register(0, ms(1), Some(ms(2)));
+        writes.extend(listing.register(1, ms(3), second_response));
+        writes.extend(listing.late_claim_writes(ms(10)));
+        writes.push(write(false, 10, Some(50)));
+        writes
+    };
+    let listed_again_at = |at| [read(false, 11, 12), read(true, at, at + 1)];
+    assert_violations(&history(None), &listed_again_at(20), 0);
+    assert_violations(&history(None), &listed_again_at(60), 1);
+    assert_violations(&history(Some(ms(4))), &listed_again_at(20), 1);
+}
+
+#[test]
 fn only_time_without_a_quorum_extends_the_unlist_deadline() {
     let unlisted_by = |outage: std::ops::Range<u64>| {
         let mut outages = Outages::default();

@@ -34,6 +34,15 @@ impl Listing {
         self.0.contains(&ClaimState::Unknown)
     }
 
+    /// Returns the writes that precede the last one, if the nsqd now gives the topic up at all sessions. A claim that is
+    /// unknown may be in a delayed batch, which lists the nsqd once more after the other claims have gone.
+    pub fn late_claim_writes(&self, now: RunTime) -> Vec<Write> {
+        if !self.is_uncertain() {
+            return Vec::new();
+        }
+        unknown_writes(&[false, true], now)
+    }
+
     /// Records the response to a REGISTER. Without an acknowledgement, its outcome is unknown.
     pub fn register(
         &mut self,
@@ -107,11 +116,15 @@ impl Listing {
         if self.is_certainly_listed() {
             return Vec::new();
         }
-        let unknown = |listed| Write {
-            listed,
-            started_at,
-            acknowledged_at: None,
-        };
-        [false, true, false].map(unknown).to_vec()
+        unknown_writes(&[false, true, false], started_at)
     }
+}
+
+fn unknown_writes(values: &[bool], started_at: RunTime) -> Vec<Write> {
+    let unknown = |&listed| Write {
+        listed,
+        started_at,
+        acknowledged_at: None,
+    };
+    values.iter().map(unknown).collect()
 }

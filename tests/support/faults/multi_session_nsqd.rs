@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::fault_run::{FaultRun, MemberPorts, SessionGuard};
-use super::history::Write;
+use super::history::{RunTime, Write};
 use super::listing::Listing;
 use super::workload::{
     FinalRegistrations, NSQD_COMMAND_TIMEOUT, OPERATION_INTERVAL, is_committed, item_name,
@@ -78,14 +78,14 @@ impl<'a> MultiSessionNsqd<'a> {
         self.listings[topic].is_certainly_listed()
     }
 
-    /// Whether the claim of some session is unknown.
-    pub fn is_uncertain(&self, topic: usize) -> bool {
-        self.listings[topic].is_uncertain()
+    /// See [`Listing::late_claim_writes`].
+    pub fn late_claim_writes(&self, topic: usize, now: RunTime) -> Vec<Write> {
+        self.listings[topic].late_claim_writes(now)
     }
 
-    /// Records the final write of the topic's listing. Later changes of sessions no longer affect the topic's history.
-    pub fn finalize(&mut self, topic: usize, write: Write) {
-        self.record_writes(topic, vec![write]);
+    /// Records the final writes of the topic's listing. Later changes of sessions no longer affect the topic's history.
+    pub fn finalize(&mut self, topic: usize, writes: Vec<Write>) {
+        self.record_writes(topic, writes);
         self.finalized[topic] = true;
     }
 

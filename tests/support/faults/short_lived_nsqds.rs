@@ -34,8 +34,8 @@ struct StoppedNsqd {
     sessions: Vec<(usize, u64)>,
     /// For each topic that the nsqd has unregistered, the deadline for unlisting it.
     unregister_deadlines: Vec<Option<RunTime>>,
-    /// For each topic, whether a batch in flight may still record it.
-    uncertain_topics: Vec<bool>,
+    /// For each topic, the writes that a batch in flight may still cause.
+    late_claim_writes: Vec<Vec<Write>>,
 }
 
 /// Runs one nsqd after the other until the run ends. The last one keeps running.
@@ -97,14 +97,15 @@ pub fn run_short_lived_nsqds(
         let sessions = (0..members.len())
             .filter(|slot| nsqd.is_alive(*slot))
             .map(|slot| (members[slot].member, run.exit_count(members[slot].member)));
+        let stopped_at = run.now();
         stopped.push(StoppedNsqd {
             sessions: sessions.collect(),
             fault_counters: run.fault_counters(),
-            stopped_at: run.now(),
+            stopped_at,
             host: nsqd.host.clone(),
             unregister_deadlines,
-            uncertain_topics: (0..TOPICS.len())
-                .map(|topic| nsqd.is_uncertain(topic))
+            late_claim_writes: (0..TOPICS.len())
+                .map(|topic| nsqd.late_claim_writes(topic, stopped_at))
                 .collect(),
         });
         nsqd.exit();
@@ -124,6 +125,7 @@ fn unregister_everywhere(
     stops_at: RunTime,
 ) -> Option<RunTime> {
     let started_at = run.now();
+    let mut writes = nsqd.late_claim_writes(topic, started_at);
     let mut was_received = false;
     for slot in 0..slots {
         nsqd.set_wanted(slot, topic, false);
@@ -132,12 +134,12 @@ fn unregister_everywhere(
     // If no member received the command, the topic stays listed until a session ends, at an unknown time.
     let deadline = run.now() + time_limit(UNREGISTER_TIMEOUT);
     let acknowledged_at = was_received.then_some(deadline);
-    let write = Write {
+    writes.push(Write {
         listed: false,
         started_at,
         acknowledged_at,
-    };
-    nsqd.finalize(topic, write);
+    });
+    nsqd.finalize(topic, writes);
     if was_received && deadline >= stops_at {
         run.postpone_until_unlisted(&item_name(TOPICS[topic], &nsqd.host), stops_at);
     }
@@ -159,18 +161,14 @@ fn record_unlist_deadline(run: &FaultRun, stopped: &StoppedNsqd) {
     for (number, topic) in TOPICS.iter().enumerate() {
         let deadline = (stopped.stopped_at + time_limit(HEALTHY_UNLIST_TIMEOUT))
             .max(stopped.unregister_deadlines[number].unwrap_or_default());
-        let write = |listed, acknowledged_at| Write {
-            listed,
+        let unlisted = Write {
+            listed: false,
             started_at: stopped.stopped_at,
-            acknowledged_at,
+            acknowledged_at: is_known.then_some(deadline),
         };
-        let mut writes = vec![write(false, is_known.then_some(deadline))];
-        if stopped.uncertain_topics[number] {
-            writes.splice(0..0, [write(false, None), write(true, None)]);
-        }
         let item = item_name(topic, &stopped.host);
-        for write in writes {
-            run.record_write(&item, write);
+        for write in stopped.late_claim_writes[number].iter().chain([&unlisted]) {
+            run.record_write(&item, *write);
         }
         if !was_healthy {
             run.postpone_until_unlisted(&item, stopped.stopped_at);
