@@ -182,19 +182,22 @@ fn an_unknown_claim_may_be_visible_after_another_session_unregistered() {
 }
 
 #[test]
-fn only_an_unknown_claim_may_list_an_nsqd_again_and_only_until_its_deadline() {
-    let history = |second_response| {
+fn only_an_unknown_claim_may_list_an_nsqd_again_after_its_unregistrations() {
+    // The first session has a claim. The second session gets these responses to its REGISTER and its UNREGISTER.
+    let history = |registered_at, is_unregistered: bool| {
         let mut listing = Listing::new(2);
         let mut writes = listing.register(0, ms(1), Some(ms(2)));
-        writes.extend(listing.register(1, ms(3), second_response));
-        writes.extend(listing.late_claim_writes(ms(10)));
+        writes.extend(listing.register(1, ms(3), registered_at));
+        writes.extend(listing.unregister_everywhere(ms(10), &[true, is_unregistered], ms(20)));
         writes.push(write(false, 10, Some(50)));
         writes
     };
-    let listed_again_at = |at| [read(false, 11, 12), read(true, at, at + 1)];
-    assert_violations(&history(None), &listed_again_at(20), 0);
-    assert_violations(&history(None), &listed_again_at(60), 1);
-    assert_violations(&history(Some(ms(4))), &listed_again_at(20), 1);
+    let listed_again_at = |at| [read(false, at - 2, at - 1), read(true, at, at + 1)];
+    assert_violations(&history(None, false), &listed_again_at(30), 0);
+    assert_violations(&history(None, false), &listed_again_at(60), 1);
+    assert_violations(&history(None, true), &listed_again_at(15), 0);
+    assert_violations(&history(None, true), &listed_again_at(30), 1);
+    assert_violations(&history(Some(ms(4)), false), &listed_again_at(15), 1);
 }
 
 #[test]

@@ -34,13 +34,33 @@ impl Listing {
         self.0.contains(&ClaimState::Unknown)
     }
 
-    /// Returns the writes that precede the last one, if the nsqd now gives the topic up at all sessions. A claim that is
+    /// Returns the writes that precede the last one, if the nsqd now gives the topic up for good. A claim that is
     /// unknown may be in a delayed batch, which lists the nsqd once more after the other claims have gone.
     pub fn late_claim_writes(&self, now: RunTime) -> Vec<Write> {
         if !self.is_uncertain() {
             return Vec::new();
         }
         unknown_writes(&[false, true], now)
+    }
+
+    /// Records the responses to an UNREGISTER at every session, and returns the writes that precede the last one.
+    pub fn unregister_everywhere(
+        &mut self,
+        started_at: RunTime,
+        acknowledged: &[bool],
+        ended_at: RunTime,
+    ) -> Vec<Write> {
+        let mut writes = self.late_claim_writes(started_at);
+        for (claim, is_acknowledged) in self.0.iter_mut().zip(acknowledged) {
+            if *is_acknowledged {
+                *claim = ClaimState::Absent;
+            }
+        }
+        // No claim is committed after its own session's UNREGISTER, so from then on, an unlisted nsqd stays unlisted.
+        if let Some(late_claim) = writes.last_mut() {
+            late_claim.acknowledged_at = (!self.is_uncertain()).then_some(ended_at);
+        }
+        writes
     }
 
     /// Records the response to a REGISTER. Without an acknowledgement, its outcome is unknown.

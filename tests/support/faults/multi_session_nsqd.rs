@@ -83,9 +83,9 @@ impl<'a> MultiSessionNsqd<'a> {
         self.listings[topic].late_claim_writes(now)
     }
 
-    /// Records the final writes of the topic's listing. Later changes of sessions no longer affect the topic's history.
-    pub fn finalize(&mut self, topic: usize, writes: Vec<Write>) {
-        self.record_writes(topic, writes);
+    /// Records the final write of the topic's listing. Later changes of sessions no longer affect the topic's history.
+    pub fn finalize(&mut self, topic: usize, write: Write) {
+        self.record_writes(topic, vec![write]);
         self.finalized[topic] = true;
     }
 
@@ -186,9 +186,21 @@ impl<'a> MultiSessionNsqd<'a> {
         is_acknowledged
     }
 
-    /// Unregisters the topic on a path. Returns whether that was acknowledged. The caller records
-    /// the effect on the listing.
-    pub fn unregister(&mut self, slot: usize, topic: usize) -> bool {
+    /// Unregisters the topic on all paths, for good. Returns whether any member has acknowledged that. The caller must then
+    /// [`finalize`](Self::finalize) the topic.
+    pub fn unregister_everywhere(&mut self, topic: usize, started_at: RunTime) -> bool {
+        let acknowledged: Vec<bool> = (0..self.slots.len())
+            .map(|slot| self.unregister(slot, topic))
+            .collect();
+        let listing = &mut self.listings[topic];
+        let writes = listing.unregister_everywhere(started_at, &acknowledged, self.run.now());
+        self.record_writes(topic, writes);
+        acknowledged.contains(&true)
+    }
+
+    /// Unregisters the topic on a path. Returns whether that was acknowledged.
+    fn unregister(&mut self, slot: usize, topic: usize) -> bool {
+        self.set_wanted(slot, topic, false);
         match self.send_registration(slot, topic, false) {
             Some(Ok(is_acknowledged)) => is_acknowledged,
             Some(Err(error)) => {

@@ -76,7 +76,7 @@ pub fn run_short_lived_nsqds(
                     let topic = rng.random_range(0..TOPICS.len());
                     if unregister_deadlines[topic].is_none() && nsqd.is_certainly_listed(topic) {
                         unregister_deadlines[topic] =
-                            unregister_everywhere(run, &mut nsqd, topic, members.len(), stops_at);
+                            unregister_everywhere(run, &mut nsqd, topic, stops_at);
                     }
                 }
                 _ => {}
@@ -121,25 +121,19 @@ fn unregister_everywhere(
     run: &FaultRun,
     nsqd: &mut MultiSessionNsqd<'_>,
     topic: usize,
-    slots: usize,
     stops_at: RunTime,
 ) -> Option<RunTime> {
     let started_at = run.now();
-    let mut writes = nsqd.late_claim_writes(topic, started_at);
-    let mut was_received = false;
-    for slot in 0..slots {
-        nsqd.set_wanted(slot, topic, false);
-        was_received |= nsqd.unregister(slot, topic);
-    }
+    let was_received = nsqd.unregister_everywhere(topic, started_at);
     // If no member received the command, the topic stays listed until a session ends, at an unknown time.
     let deadline = run.now() + time_limit(UNREGISTER_TIMEOUT);
     let acknowledged_at = was_received.then_some(deadline);
-    writes.push(Write {
+    let write = Write {
         listed: false,
         started_at,
         acknowledged_at,
-    });
-    nsqd.finalize(topic, writes);
+    };
+    nsqd.finalize(topic, write);
     if was_received && deadline >= stops_at {
         run.postpone_until_unlisted(&item_name(TOPICS[topic], &nsqd.host), stops_at);
     }
