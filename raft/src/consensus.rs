@@ -28,7 +28,7 @@
 //! | Reads use our own ReadIndex (`read::barrier`). | After the read has begun, a quorum of the leader's newest membership still has the leader's vote. The leader records a commit before anyone learns of it. | The read index covers every entry that any client has seen before. |
 //! | A follower can hold a read lease (`read_lease`). | The voters that have granted the lease hold their votes until it has expired. A new entry is applied and announced only after the holder has acknowledged it, or the lease has expired. | While a lease covers reads, no member has applied a later entry. |
 //! | A member that has lost its disk rejoins under its name (`membership::changes`). | It gets a new node id, which has never voted, and learns that id only after the admission is committed. | Each node id belongs to one data path. |
-//! | A member that was restored from an older copy can keep its node id (`node::startup::rollback`). | It first hears from all other voters. It then votes only in terms after theirs, and only for a log as new as the newest of theirs. It can forget this in a restart, which `docs/limits.md` describes. | Every later leader has all committed entries. |
+//! | A member that was restored from an older copy can keep its node id (`node::startup::rollback`). | It first hears from all other voters. It then votes only in terms after theirs, and only for a log as new as the newest of theirs. It can forget this in a restart, and an only voter knows nothing until a peer calls it (`node::fencing::only_voter`). `docs/limits.md` describes both limits. | Every later leader has all committed entries. |
 //!
 //! # What we assume about openraft 0.9.25
 //!

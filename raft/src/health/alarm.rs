@@ -131,6 +131,11 @@ pub enum Alarm {
         /// The name of a peer that remembers what this member lacks.
         witness: String,
     },
+    /// This member was restored from a copy in which it is the only voter.
+    OnlyVoterRolledBack {
+        /// The name of a peer that remembers what this member lacks.
+        witness: String,
+    },
     /// This member lacks nothing, but has no quorum, because these members were restored and the cluster has continued
     /// from their copies.
     Forked(Vec<String>),
@@ -163,7 +168,7 @@ impl Alarm {
             Alarm::WritesSlow { .. } => AlarmKind::WritesSlow,
             Alarm::BackupsFail(_) => AlarmKind::BackupsFail,
             Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => AlarmKind::FileUnusable,
-            Alarm::RolledBack { .. } => AlarmKind::RolledBack,
+            Alarm::RolledBack { .. } | Alarm::OnlyVoterRolledBack { .. } => AlarmKind::RolledBack,
             Alarm::Forked(_) => AlarmKind::Forked,
             Alarm::ReadsFail(_) => AlarmKind::ReadsFail,
             Alarm::WritesFail(_) => AlarmKind::WritesFail,
@@ -232,6 +237,14 @@ impl Alarm {
             Alarm::RolledBack { witness } => format!(
                 "{}: keep its data, because the cluster has no quorum without it. Start the members that are down. \
                  If none is down, the history has forked, and `raftlookupd status` at {witness} shows the ways out",
+                describe_rollback(member, witness)
+            ),
+            Alarm::OnlyVoterRolledBack { witness } => format!(
+                "{}. In that copy, {member} is the only voter, so it marks its responses as stale and refuses changes. \
+                 To keep the newer data, stop {member}. If the other members have a quorum, run `raftlookupd recover \
+                 --set-aside --data-path=DIR` at {member}, and start it with their --initial-cluster. If they have \
+                 none, stop them too, and run `raftlookupd recover --force-new-cluster --data-path=DIR` at the one with \
+                 the newest data. To keep the older copy instead, stop the other members for good",
                 describe_rollback(member, witness)
             ),
             Alarm::Forked(restored) => format!(

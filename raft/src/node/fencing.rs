@@ -10,9 +10,10 @@
 //! relearns its history from them. Both happen at the start, in `startup::rollback`.
 //!
 //! A restored member may also continue before it meets a peer with such a record. The history has then forked: see
-//! [`forks`].
+//! [`forks`]. A copy from a member's time as the only voter always continues: see [`only_voter`].
 
 pub(super) mod forks;
+pub(super) mod only_voter;
 pub(super) mod quorum_confirmation;
 
 use std::sync::Arc;

@@ -55,6 +55,7 @@
 //! | `UncommittedDisconnects::persist_periodically` | any | `PERSIST_DELAY`, 0.25 s | - | stores disconnects that wait for a quorum |
 //! | [`ReportCollector`] | any | `REPORT_INTERVAL`, 2 s | `Report` | collects alarms; compares settings and registries |
 //! | `ForkMonitor::run` | any | `CHECK_INTERVAL`, 0.5 s | after a conflict: a handshake, `Hello`, `ConfirmQuorum` | raises an alarm, or sets forked data aside |
+//! | [`monitor_only_voter`] | only voter | `CHECK_INTERVAL`, 0.5 s, and when a peer shows a rollback | - | stops confirming reads and changes |
 //! | [`LinkProbe`] | any | `LINK_PROBE_INTERVAL`, 4 s; `LINK_RETRY_INTERVAL`, 1 s | a handshake, `Links`; `ProbeEntry` | finds broken and slow links |
 //! | [`SelfCheck`] | any; a learner checks only its disk | `SELF_CHECK_INTERVAL`, 2 s | a round of the barrier, `ProbeEntry` | raises an alarm if reads, writes or syncs fail |
 //! | [`StartupComparison`] | any | once | `StateHash`, `ReadIndex` | lets the barrier confirm reads |
@@ -84,6 +85,7 @@ use crate::monitor::self_check::SelfCheck;
 use crate::monitor::startup_comparison::StartupComparison;
 use crate::monitor::transitions::log_transitions;
 use crate::node::Node;
+use crate::node::fencing::only_voter::monitor_only_voter;
 use crate::node::fencing::{persist_known_peers_periodically, stop_when_fenced};
 use crate::peer::message::PromoteRequest;
 use crate::read::catch_up::CatchUp;
@@ -155,6 +157,11 @@ impl Node {
         tasks.spawn(self.uncommitted_disconnects.clone().persist_periodically());
         tasks.spawn(self.report_collector().run());
         tasks.spawn(self.fork_monitor.clone().run(fatal()));
+        tasks.spawn(monitor_only_voter(
+            self.local_identity.clone(),
+            view(),
+            state(),
+        ));
         tasks.spawn(self.link_probe().run());
         tasks.spawn(self.self_check().run());
         tasks.spawn_finite(self.startup_comparison());

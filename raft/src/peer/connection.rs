@@ -411,6 +411,7 @@ fn evaluate_response(
     }
     if let Some(record) = uncovered {
         me.record_uncovered(&record);
+        me.record_witness(&reported_by);
         // A member that has continued since the restore keeps running, because its side may have the only quorum.
         if !me.has_forked(&record) {
             me.fence(FenceReason::RolledBack { reported_by });

@@ -8,6 +8,7 @@
 //! | this member | result |
 //! |---|---|
 //! | lacks something, and the leader [confirms](super::quorum_confirmation) a quorum without it | it sets its data aside, and rejoins as a new member |
+//! | lacks something, and is the [only voter](super::only_voter) | it keeps its data, serves stale responses, and tells the operator the ways out |
 //! | lacks something | it keeps running, because the cluster may depend on it |
 //! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
 //! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
@@ -32,6 +33,7 @@ use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::{Alarm, describe_rollback};
 use crate::log_limiter::LogRateLimiter;
 use crate::monitor::alarms::{AlarmSource, OwnAlarms};
+use crate::node::fencing::only_voter::witness_against_only_voter;
 use crate::node::fencing::quorum_confirmation::{
     leader_known_at, peer_addresses, request_confirmation,
 };
@@ -100,14 +102,16 @@ impl ForkMonitor {
                 fatal_sender.send_replace(Some(fatal_error));
                 return;
             }
-            let alarm = match conflicts.witness {
-                Some(witness) => Some(Alarm::RolledBack { witness }),
-                None => (needs_advice && !conflicts.forked_peers.is_empty())
+            let outdated = witness_against_only_voter(self.peers.local_identity(), &self.view);
+            let alarm = match (outdated, conflicts.witness) {
+                (Some(witness), _) => Some(Alarm::OnlyVoterRolledBack { witness }),
+                (None, Some(witness)) => Some(Alarm::RolledBack { witness }),
+                (None, None) => (needs_advice && !conflicts.forked_peers.is_empty())
                     .then_some(Alarm::Forked(conflicts.forked_peers)),
             };
             let has_alarm = alarm.is_some();
             self.alarms.set(AlarmSource::Forks, alarm);
-            if !has_alarm && needs_advice && self.state.is_diverged() {
+            if !has_alarm && needs_advice && self.state.is_diverged() && !self.state.is_outdated() {
                 let advice = match self.confirm_quorum().await {
                     Some(_) => MAJORITY_AGREES_ADVICE,
                     None => NO_MAJORITY_ADVICE,

@@ -285,7 +285,8 @@ impl ReadIndexSource {
         let applied = self.state.applied_log_id()?;
         let leads = leader.node_id == self.view.own_id() && self.committed_leader() == Some(leader);
         let index = applied.index.max(self.read_state.commit_index());
-        (leads && applied.leader_id == leader).then_some(index)
+        // An outdated only voter would confirm itself. Without a read index, it makes no membership change either.
+        (leads && applied.leader_id == leader && !self.state.is_outdated()).then_some(index)
     }
 
     /// Whether a lease covers a read that starts now.

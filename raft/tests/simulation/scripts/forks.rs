@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::Alarm;
+use raftlookupd_raft::{BootstrapMode, Error, NodeHandle};
 use raftlookupd_storage::data_dir::set_aside;
 use raftlookupd_storage::encoding::{decode, encode};
 use raftlookupd_storage::own_files::KNOWN_PEERS_FILE;
 use raftlookupd_storage::record_file::RecordFile;
 use serde::{Deserialize, Serialize};
 
+use super::membership::add;
+use super::play;
 use super::steps::{create_topic, play_idle};
 use crate::context::{HostId, SECOND, name};
 use crate::observer::allow_fork_of_restored_quorum;
@@ -96,6 +98,70 @@ fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
 
         world.repair(former);
         world.require_fork_alarm(former, &[restored]);
+    });
+}
+
+/// Grows a single member into a cluster of three, and puts that member back to a copy from before. Its list names no
+/// peer, so it dials nobody.
+fn restore_only_voter(way_out: impl Fn(&mut World)) {
+    play(|world, _, []| {
+        world.is_idle = true;
+        world.shut_down(0);
+        world.take_copy(0);
+        world.repair(0);
+        for host in [1, 2] {
+            world.require_recovery(HEALTH_DELAY);
+            world.add(0, host);
+        }
+        world.require_recovery(HEALTH_DELAY);
+        world.commit(0, &create_topic("newer"));
+        world.crash(0);
+        world.commit(1, &create_topic("newer"));
+        allow_fork_of_restored_quorum();
+        world.hosts[0].configure = Some(Box::new(|config| {
+            config.bootstrap_mode = BootstrapMode::SingleMember;
+        }));
+        world.restore(0);
+        world.hosts[0].is_restored = false;
+
+        // The member stays this way for as long as the others call it.
+        for duration in [3 * SECOND, 40 * SECOND] {
+            world.run_for(duration);
+            assert!(!world.confirms_read(0) && !world.commits_within(0, "second", SECOND));
+            let alarms = world.health(0).unwrap().alarms;
+            let alarm = alarms.iter().find(|alarm| alarm.kind == "rolled_back");
+            assert!(alarm.unwrap().summary.contains("recover --set-aside"));
+        }
+        let refused = world.change(0, add(3, 3));
+        assert!(matches!(refused, Err(Error::NoQuorum)), "{refused:?}");
+        way_out(world);
+    });
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_restored_only_voter_waits_for_the_operator_and_can_rejoin() {
+    restore_only_voter(|world| {
+        world.crash(0);
+        set_aside(&world.data_path(0)).unwrap();
+        world.hosts[0].configure = None;
+        world.require_recovery(HEALTH_DELAY);
+        world.require_same_state();
+        assert!(world.has_topic(0, "newer"));
+    });
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_restored_only_voter_continues_once_the_other_members_are_gone() {
+    restore_only_voter(|world| {
+        (1..3).for_each(|host| world.stop(host));
+        world.run_for(25 * SECOND);
+        assert!(!world.confirms_read(0), "the others may only be restarting");
+        world.voters = [0].into();
+        world.require_health(HEALTH_DELAY);
+        assert!(world.confirms_read(0) && world.commits_within(0, "older", SECOND));
+        assert!(!world.has_topic(0, "newer") && !world.has_topic(0, "second"));
     });
 }
 

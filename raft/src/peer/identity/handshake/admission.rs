@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, PeerIdentity};
 use crate::error::{Error, Result};
@@ -24,6 +25,13 @@ pub(crate) enum FenceReason {
         reported_by: String,
         address: String,
     },
+}
+
+/// A peer whose handshake has shown that this member's data path does not cover its record.
+#[derive(Debug, Clone)]
+pub(crate) struct Witness {
+    pub(crate) name: String,
+    pub(crate) seen_at: Instant,
 }
 
 /// The client of an accepted connection.
@@ -58,6 +66,7 @@ pub(crate) struct LocalIdentity {
     forgotten: Mutex<BTreeSet<AckWatermark>>,
     /// The peers whose last handshake showed that they or this member were rolled back, with their addresses.
     conflicts: Mutex<BTreeMap<MemberId, String>>,
+    last_witness: watch::Sender<Option<Witness>>,
 }
 
 impl LocalIdentity {
@@ -92,6 +101,7 @@ impl LocalIdentity {
             fence_reason: watch::Sender::new(None),
             forgotten: Mutex::default(),
             conflicts: Mutex::default(),
+            last_witness: watch::Sender::new(None),
         })
     }
 
@@ -131,6 +141,19 @@ impl LocalIdentity {
         if is_own_boot && *self.acknowledged.lock() < record.watermark {
             self.forgotten.lock().insert(record.watermark);
         }
+    }
+
+    /// Records that this peer has just shown a record that the data path does not cover, whichever of the two has dialled.
+    pub(crate) fn record_witness(&self, name: &str) {
+        self.last_witness.send_replace(Some(Witness {
+            name: name.into(),
+            seen_at: Instant::now(),
+        }));
+    }
+
+    /// Subscribes to the peer that has last shown such a record.
+    pub(crate) fn last_witness(&self) -> watch::Receiver<Option<Witness>> {
+        self.last_witness.subscribe()
     }
 
     /// Records that this member or the peer at this address does not cover the other's record.
@@ -214,6 +237,7 @@ impl LocalIdentity {
             && let Some(known) = &handshake_request.peer_record
             && !self.covers_peer_record(known)
         {
+            self.record_witness(&handshake_request.from.name);
             return Err(ConnectionRefusal::ReceiverRolledBack);
         }
         // Any process may ask for this member's identity.
