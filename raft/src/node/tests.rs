@@ -127,6 +127,26 @@ impl Member {
         member
     }
 
+    /// Stores the entries from 1 to `last` of a leader, without committing them.
+    async fn append_tail(&self, term: u64, leader: MemberId, last: u64) {
+        let blank = |index| Entry {
+            log_id: log_id(term, leader, index),
+            payload: EntryPayload::Blank,
+        };
+        let request = AppendEntriesRequest {
+            entries: (1..=last).map(blank).collect(),
+            ..first_entry(term, leader, EntryPayload::Blank)
+        };
+        assert!(!self.rejects(leader, Request::AppendEntries(request)).await);
+    }
+
+    /// Stops the member, and opens what it has left on disk.
+    async fn stop(self) -> (Store, TempDir) {
+        self.node.stop(&Some(self.store).into()).await;
+        drop((self.node, self.server, self._tasks));
+        (Store::open(&config(&self.dir).data_path).unwrap(), self.dir)
+    }
+
     async fn handle(&self, from: MemberId, request: Request) -> Response {
         self.server.service().handle(caller(from, 0), request).await
     }
@@ -319,6 +339,32 @@ fn a_snapshot_that_contradicts_an_applied_entry_is_rejected() {
         let member = Member::start_as_follower().await;
         assert!(member.rejects(3, snapshot_chunk(2, 3, 1)).await);
         assert!(!member.rejects(3, snapshot_chunk(2, 3, 9)).await);
+    });
+}
+
+/// The member does not know that entries 1 and 2 are committed, and must not be without them before the snapshot is durable.
+#[test]
+fn a_snapshot_truncates_only_the_entries_that_conflict() {
+    run_in_real_time(async {
+        // The snapshot's last entry, and the last index that is left of the entries 1 to 5.
+        for (end, left) in [(log_id(2, 3, 3), 2), (log_id(1, 2, 3), 5)] {
+            let member = Member::start().await;
+            member.append_tail(1, 2, 5).await;
+            let chunk = InstallSnapshotRequest {
+                vote: Vote::new_committed(2, 3),
+                meta: SnapshotMeta {
+                    last_log_id: Some(end),
+                    ..SnapshotMeta::default()
+                },
+                offset: 0,
+                data: vec![0],
+                done: true,
+            };
+            // This is no snapshot, so its installation fails, as in a crash. The purge is then never written.
+            member.handle(3, Request::InstallSnapshot(chunk)).await;
+            let (store, _dir) = member.stop().await;
+            assert_eq!(store.log().last_index(), Some(left), "{end}");
+        }
     });
 }
 
