@@ -272,11 +272,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
+    /// Called once, at startup. A crash between a snapshot and its purge leaves a log that ends before the snapshot. Such
+    /// a log is reported as empty, so that openraft purges it. openraft itself compares log ids, and would keep a tail of
+    /// a later leader, with a hole after it.
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let read = |error| storage_error(ErrorVerb::Read, error);
+        let last_purged_log_id = self.purge_point().map_err(read)?;
+        let guard = self.purge_guard.as_ref();
+        let applied = guard.map_or(0, |guard| guard.registry.applied_index());
+        let last = self.last_log_id().map_err(read)?;
         Ok(LogState {
-            last_purged_log_id: self.purge_point().map_err(read)?,
-            last_log_id: self.last_log_id().map_err(read)?,
+            last_purged_log_id,
+            last_log_id: last
+                .filter(|last| last.index >= applied)
+                .or(last_purged_log_id),
         })
     }
 

@@ -23,6 +23,7 @@ use super::startup::OpenedMember;
 use super::startup::rollback::{PeerEvidence, relearn_from};
 use crate::cluster_state::identity::{self, OwnMembership, record_boot};
 use crate::config::{BootstrapMode, MemberConfig};
+use crate::consensus::applied_state::AppliedState;
 use crate::environment::Environment;
 use crate::owner::SharedOwner;
 use crate::peer::connection::ConnectFuture;
@@ -364,6 +365,34 @@ fn a_snapshot_truncates_only_the_entries_that_conflict() {
             member.handle(3, Request::InstallSnapshot(chunk)).await;
             let (store, _dir) = member.stop().await;
             assert_eq!(store.log().last_index(), Some(left), "{end}");
+        }
+    });
+}
+
+/// The member has crashed between a snapshot and its purge. Its tail is of an earlier or a later leader than the snapshot.
+#[test]
+fn a_start_discards_a_log_that_ends_before_the_snapshot() {
+    run_in_real_time(async {
+        let end = log_id(2, 3, 9);
+        for term in [1, 3] {
+            let member = Member::start().await;
+            member.append_tail(term, 2, 5).await;
+            let (store, dir) = member.stop().await;
+            let applied_state = AppliedState {
+                last_applied: Some(end),
+                ..AppliedState::default()
+            };
+            let tables = store.checkpoint();
+            let frozen = tables.freeze(&RegistrationDb::new(), &applied_state.encode().unwrap());
+            let frozen = frozen.unwrap().unwrap();
+            frozen.write_snapshot(&store.snapshots(), 9).unwrap();
+            drop(tables);
+            store.close().unwrap();
+
+            let member = Member::start_in(dir, 3).await;
+            let log = &member.node.log_store;
+            assert_eq!(log.last_readable_log_id(), Some(end), "term {term}");
+            assert!(log.log_ids(0..9).is_empty(), "term {term}");
         }
     });
 }
