@@ -12,7 +12,7 @@
 //! | is not of this cluster, or expects another member or data path here | refused | |
 //! | has another data path than its member | refused: `UnknownInstance` | |
 //! | is the process that was last verified for its member | verified | [`PeerVerifier::verify`] |
-//! | has no known address: it has just joined | accepted until the membership lists it | |
+//! | names a member that is not known yet, and that does not respond at the listed address of its name | accepted until the membership lists it | |
 //! | names a member that responds at none of its addresses | refused: `DialBackFailed` | `dial_back` |
 //! | is not the process that responds there for the member | refused: `DuplicateNode` | |
 //! | responds there, but was rolled back | refused: `SenderRolledBack` | |
@@ -288,8 +288,10 @@ impl PeerVerifier {
                 Err(_) => {}
             }
         }
-        // A member without a known address has just joined.
-        first_error.map_or(Ok(()), Err)
+        // An unknown id has just joined, perhaps in place of the machine that the list has under its name. If it leads, this
+        // member can get the entry with its address only from the client itself.
+        let is_known = recorded.is_some() || self.known_peers().get(id).is_some();
+        first_error.filter(|_| is_known).map_or(Ok(()), Err)
     }
 
     /// Verifies that a member has moved to this address: the process there claims to be the member, and the member does

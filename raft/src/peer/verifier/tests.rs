@@ -45,6 +45,28 @@ async fn only_the_process_at_the_address_of_the_member_is_verified() {
     assert!(verifier.is_verified(2, original.boot_id));
 }
 
+/// Every id is unknown to a member that is loading, unless it has met that id before.
+#[tokio::test(start_paused = true)]
+async fn the_listed_address_counts_against_a_copy_but_not_against_an_unknown_id() {
+    use ConnectionRefusal::{DialBackFailed, DuplicateNode};
+    let (hosts, dir) = (FakeHosts::default(), tempfile::tempdir().unwrap());
+    let client = hosts.start("new", 2);
+    let listed = [(client.name.clone(), "listed".into())].into();
+    let me = Arc::new(local_identity(1));
+    let verifier = Arc::new(PeerVerifier::load(me, hosts.connector(), listed, dir.path()).unwrap());
+    let verify = async || verifier.verify(2, &client, None).await;
+    assert_eq!(verify().await, Ok(()), "the old machine is gone");
+    hosts.start("listed", 3);
+    assert_eq!(verify().await, Ok(()), "the old machine has returned");
+    assert!(!verifier.is_verified(2, client.boot_id));
+
+    let original = hosts.start("listed", 2);
+    assert!(matches!(verify().await, Err(DuplicateNode { .. })));
+    assert_eq!(verifier.verify(2, &original, None).await, Ok(()));
+    hosts.close_port("listed");
+    assert!(matches!(verify().await, Err(DialBackFailed { .. })));
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_process_at_an_unlisted_address_waits_three_seconds_for_the_original() {
     let (hosts, verifier, _) = setup();

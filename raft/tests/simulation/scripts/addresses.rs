@@ -1,12 +1,15 @@
-//! Plays histories in which members return with their data at other addresses.
+//! Plays histories in which members return at other addresses, with their data or as new machines.
 
 use std::fs;
 
+use raftlookupd_raft::BootstrapMode;
+
+use super::membership::transfer_to;
 use super::steps::act_as;
 use super::{ELECTION_RECOVERY_TIMEOUT, play};
-use crate::context::HostId;
+use crate::context::{HostId, SECOND, name};
 use crate::network::address;
-use crate::properties::HEALTH_DELAY;
+use crate::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use crate::world::World;
 
 impl World {
@@ -56,4 +59,30 @@ fn a_majority_or_all_members_move_at_once() {
             world.require_true_health();
         });
     }
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_member_that_has_missed_a_replacement_follows_the_new_machine() {
+    play(|world, leader, [old, absent, ..]: [_; 4]| {
+        const NEW: HostId = 5;
+        let first_list = (0..5).map(|host| (name(host), address(host).to_string()));
+        let first_list = BootstrapMode::InitialCluster(first_list.collect());
+        world.crash(absent);
+        world.crash(old);
+        world.run_for(4 * SECOND);
+        world.replace(old, NEW);
+        world.run_for(RECOVERY_TIMEOUT);
+        world.update_voters();
+        assert!(world.voters.contains(&NEW));
+        world.change(leader, transfer_to(old)).unwrap();
+        // The former leader's last attempt to replicate must not find the member.
+        world.run_for(2 * SECOND);
+
+        world.start_with(absent, move |config| {
+            config.bootstrap_mode = first_list.clone();
+        });
+        world.require_writes(&[absent], RECOVERY_TIMEOUT);
+        assert_eq!(world.leader_and_term().0, NEW);
+    });
 }
