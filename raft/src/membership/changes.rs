@@ -26,7 +26,7 @@ use crate::health::{LinkError, human_duration};
 use crate::member_choice::find_member_id;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
-use crate::peer::client::PeerClient;
+use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{
     Hello, JoinResponse, PromoteRequest, RemoteError, RemovalNotice, RpcResult,
 };
@@ -159,9 +159,13 @@ impl MembershipCoordinator {
     /// other members of its name.
     pub(crate) async fn promote(&self, request: PromoteRequest) -> RpcResult<()> {
         let PromoteRequest { id, address } = request;
+        // The member keeps asking, and a wrong address may be silent, so the dial must not hold up other changes.
+        let is_new_address = self.check_new_address(id, &address).await?;
         let _guard = self.change_lock.lock().await;
         self.complete_interrupted_change().await?;
-        self.update_address(id, address).await?;
+        if is_new_address {
+            self.update_address(id, address).await?;
+        }
         let members = self.view.nodes();
         let Some(node) = members.get(&id) else {
             return Err(RemoteError::Rejected(format!(
@@ -255,6 +259,30 @@ impl MembershipCoordinator {
             return Ok(());
         }
         self.change(ChangeMembers::RemoveNodes(to_remove)).await
+    }
+
+    /// Returns whether a member reports another address than the recorded one. Fails unless the member responds there:
+    /// its peers would go on using the address that they remember, so a mistake would show only when one loses its disk.
+    async fn check_new_address(&self, id: MemberId, address: &str) -> RpcResult<bool> {
+        let Some(node) = self.view.node(id).filter(|node| node.address != address) else {
+            return Ok(false);
+        };
+        if !self.view.is_leader() {
+            return Err(RemoteError::NotLeader);
+        }
+        // A single member may have no peer port, and has no peer that could be misled.
+        if self.view.other_nodes().is_empty() {
+            return Ok(true);
+        }
+        let reason = match self.identify(address).await {
+            Ok(found) if found.instance == node.instance => return Ok(true),
+            Ok(found) => format!("another process, called {}, responds there", found.name),
+            Err(error) => error.to_string(),
+        };
+        Err(RemoteError::Rejected(format!(
+            "the leader does not find {} at {address}: {reason}",
+            node.name
+        )))
     }
 
     /// Replaces the node's address. This is safe because the handshake names the recipient, so
@@ -451,13 +479,18 @@ impl MembershipCoordinator {
         Ok(AffectedMember { id, name })
     }
 
-    /// The instance of the process that responds at an address.
-    async fn instance_at(&self, address: &str) -> Option<u128> {
+    /// The process that responds at an address.
+    async fn identify(&self, address: &str) -> Result<Hello, CallError> {
+        let hello = self.hello.clone();
         let response = self
             .peers
-            .call_address(address, self.hello.clone(), CONNECT_AND_RPC_TIMEOUT)
-            .await;
-        response.ok().map(|response| response.identity.instance)
+            .call_address(address, hello, CONNECT_AND_RPC_TIMEOUT);
+        Ok(response.await?.identity)
+    }
+
+    /// The instance of the process that responds at an address.
+    async fn instance_at(&self, address: &str) -> Option<u128> {
+        Some(self.identify(address).await.ok()?.instance)
     }
 
     async fn remove(&self, member: &str, force: bool) -> RpcResult<AffectedMember> {

@@ -10,6 +10,7 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use crate::cluster_state::view::ClusterView;
 use crate::fitness::is_running;
+use crate::log_limiter::LogRateLimiter;
 use crate::membership::address::broadcast_address;
 use crate::membership::changes::MembershipCoordinator;
 use crate::monitor::link_probe::report_distances;
@@ -41,6 +42,7 @@ pub(crate) struct VoterReconciler {
     pub(crate) view: ClusterView,
     pub(crate) membership: Arc<MembershipCoordinator>,
     pub(crate) peers: PeerClient,
+    pub(crate) refusal_log_limiter: LogRateLimiter,
 }
 
 impl VoterReconciler {
@@ -65,12 +67,28 @@ impl VoterReconciler {
                 && last_logged.elapsed() > WAITING_LOG_INTERVAL
             {
                 last_logged = tokio::time::Instant::now();
-                tracing::info!(%error, "waiting to be admitted as a voter");
+                self.log_waiting(&error, is_refused);
             }
             tokio::time::sleep(if is_refused { pause } else { RETRY_INTERVAL }).await;
             if is_refused {
                 pause = MAX_REFUSAL_BACKOFF.min(2 * pause);
             }
+        }
+    }
+
+    fn log_waiting(&self, error: &CallError, is_refused: bool) {
+        let address = &self.request.address;
+        let own = self.view.node(self.request.id);
+        match own.filter(|own| is_refused && own.address != *address) {
+            Some(own) if self.refusal_log_limiter.allows("address") => tracing::warn!(
+                address,
+                recorded = own.address,
+                %error,
+                "the cluster does not record this member's new address: check --peer-broadcast-address or, without \
+                 that flag, this member's address in --initial-cluster"
+            ),
+            Some(_) => {}
+            None => tracing::info!(%error, "waiting to be admitted as a voter"),
         }
     }
 

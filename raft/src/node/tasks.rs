@@ -258,6 +258,7 @@ impl Node {
         from_node!(self, VoterReconciler {
             hello, view, membership, peers;
             request: self.promote_request(),
+            refusal_log_limiter: Default::default(),
         })
     }
 

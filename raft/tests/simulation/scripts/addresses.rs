@@ -86,3 +86,28 @@ fn a_member_that_has_missed_a_replacement_follows_the_new_machine() {
         assert_eq!(world.leader_and_term().0, NEW);
     });
 }
+
+/// Nothing responds at the first address, and another member at the second.
+#[test]
+#[ignore = "run by tests/run long"]
+fn an_address_at_which_the_member_does_not_respond_is_not_recorded() {
+    for is_taken in [false, true] {
+        play(|world, leader, [mistyped, other]| {
+            let wrong = address(if is_taken { other } else { 5 }).to_string();
+            let recorded = |world: &World| world.leader().unwrap().1.members[mistyped].clone();
+            let before = recorded(world).peer_address;
+            world.start_with(mistyped, move |config| {
+                config.peer_broadcast_address.clone_from(&wrong);
+            });
+            world.run_for(HEALTH_DELAY);
+            assert_eq!(recorded(world).peer_address, before);
+            world.change(leader, transfer_to(mistyped)).unwrap();
+            world.run_for(HEALTH_DELAY);
+            assert_eq!(recorded(world).peer_address, before);
+
+            world.wipe(other);
+            world.require_recovery(HEALTH_DELAY);
+            world.require_true_health();
+        });
+    }
+}
