@@ -36,7 +36,7 @@
 //! | [`log_transitions`] | any | on change | - | logs leaders and members; stops the member if Raft fails |
 //! | [`warn_if_initial_cluster_differs`] | any | once | `Hello` | warns of a wrong `--initial-cluster` |
 //! | [`KeepAliveTask`] | any | `KEEP_ALIVE_INTERVAL`, 1 s | `KeepAlive` | followers adopt the leader's time; the leader records away and removed members |
-//! | [`monitor_removal`] | any | `REMOVAL_CHECK_INTERVAL`, 1 s | if notified or without a leader: `Hello` | stops a removed member |
+//! | [`monitor_removal`] | any | `REMOVAL_CHECK_INTERVAL`, 1 s | if notified or without a leader: `Hello`, `LogInfo` | stops a removed member |
 //! | [`Scrubber`] | any | `--scrub-interval` | - | finds damage in snapshots and the log |
 //! | [`Compaction`] | any | `COMPACTION_CHECK_INTERVAL`, 0.1 s | - | takes snapshots, and purges the log |
 //! | [`Repair`] | any | `CHECK_INTERVAL`, 1 s | - | replaces damaged or lost files, and tables that were given up |

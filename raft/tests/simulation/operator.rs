@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_raft::{
-    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, NodeHandle, Status,
+    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, Status,
 };
 use tokio::sync::oneshot::Receiver;
 
@@ -64,20 +64,6 @@ impl World {
             requested_at: now(),
         });
         self.start_new_machine(new, self.name(old));
-    }
-
-    /// If the old machine returns first, it keeps its name, and the new member is removed. A member without any entry
-    /// knows no voter that could tell it so. The operator empties its data path, as the manual says.
-    pub fn empty_removed_replacement(&mut self) {
-        let (Some(change), Some((_, status))) = (&self.pending_change, self.leader()) else {
-            return;
-        };
-        let knows_nobody = |node: &NodeHandle| node.status().members.is_empty();
-        for host in &change.voters - &self.voters {
-            if !is_listed(&status, host) && self.inspect(host, knows_nobody) == Some(true) {
-                self.start_new_machine(host, self.name(host));
-            }
-        }
     }
 
     fn start_new_machine(&mut self, host: HostId, name: String) {

@@ -91,7 +91,6 @@ impl World {
 
     fn find_problem(&mut self) -> Option<String> {
         self.update_voters();
-        self.empty_removed_replacement();
         for host in self.voters.clone() {
             let Some(health) = self.health(host) else {
                 return Some(format!("{} does not respond", name(host)));

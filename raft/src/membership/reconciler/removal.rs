@@ -1,20 +1,22 @@
 //! Detects that this member was removed from the cluster.
 //!
 //! The leader notifies a removed member once. A member that misses the notification receives no further messages, so it
-//! polls the other members.
+//! polls the other members. One whose log lacks its own admission may know none of them, and asks `--initial-cluster`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::leader_contact::LeaderContact;
 use crate::cluster_state::view::ClusterView;
 use crate::error::{FatalError, FatalSender};
 use crate::fitness::quorum::is_quorum;
-use crate::peer::client::PeerClient;
-use crate::peer::message::Hello;
+use crate::peer::client::{CallError, PeerClient};
+use crate::peer::message::{Hello, HelloResponse, LogInfoRequest};
 use crate::timing::CONNECT_AND_RPC_TIMEOUT;
+use crate::types::PeerNode;
 
 /// After this long without a leader, this member may have been removed.
 const LEADER_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
@@ -68,7 +70,12 @@ pub(crate) async fn monitor_removal(
 async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &PeerClient) -> bool {
     // Only the other voters count. A leaving member does not get the last entry of its removal, and still sees itself
     // as a voter.
-    let others = view.other_voters();
+    let mut others = view.other_voters();
+    if !view.is_member(view.own_id())
+        && let Some(listed) = voters_known_to_listed_member(hello, cluster, peers).await
+    {
+        others = listed;
+    }
     let voters = others.iter().map(|(id, _)| *id).collect();
     let mut confirmations = Vec::new();
     for (id, node) in others {
@@ -79,26 +86,51 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
         let response = peers
             .call_any_address(id, &node, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
             .await;
-        let formed = response.ok().and_then(|response| response.cluster);
-        let unknown = formed.is_some_and(|formed| {
-            formed.id == cluster
-                && formed.leader.is_some()
-                && formed.members.iter().all(|(id, _)| *id != view.own_id())
-        });
+        let members = members_with_leader(response, cluster);
+        let unknown = members.is_some_and(|all| all.iter().all(|(id, _)| *id != view.own_id()));
         confirmations.extend(unknown.then_some(id));
     }
     is_quorum(&[voters], |id| confirmations.contains(&id))
 }
 
+/// The voters according to the first member in `--initial-cluster` that belongs to this cluster and has a leader.
+async fn voters_known_to_listed_member(
+    hello: &Hello,
+    cluster: u128,
+    peers: &PeerClient,
+) -> Option<Vec<(MemberId, PeerNode)>> {
+    let listed = hello.initial_cluster.iter();
+    for (_, address) in listed.filter(|(name, _)| *name != hello.name) {
+        let response = peers.call_address(address, hello.clone(), CONNECT_AND_RPC_TIMEOUT);
+        let Some(mut members) = members_with_leader(response.await, cluster) else {
+            continue;
+        };
+        // A Hello does not tell voters from learners, and an announced member would never confirm anything.
+        let log = peers.call_address(address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT);
+        let voters = log.await.ok()?.voters;
+        members.retain(|(id, _)| voters.iter().any(|(voter, _)| voter == id));
+        return Some(members);
+    }
+    None
+}
+
+/// The members that a peer lists, if it belongs to this cluster and has a leader.
+fn members_with_leader(
+    response: Result<HelloResponse, CallError>,
+    cluster: u128,
+) -> Option<Vec<(MemberId, PeerNode)>> {
+    let formed = response.ok()?.cluster?;
+    (formed.id == cluster && formed.leader.is_some()).then_some(formed.members)
+}
+
 #[cfg(test)]
 mod tests {
     use parking_lot::Mutex;
-    use raftlookupd_storage::registry::values::MemberId;
     use tokio::sync::watch;
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
+    use crate::peer::message::{ClusterInfo, Request, Response};
     use crate::tests::fixtures::{FakeMetrics, fake_peers, hello, node, run};
 
     const CLUSTER: u128 = 7;

@@ -168,6 +168,29 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
     });
 }
 
+/// Nobody can call the new member, so it has no entry, and gets no notification. One of the voters is down.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_member_without_entries_learns_of_its_removal() {
+    play(|world, leader, [follower, down]| {
+        (0..3).for_each(|host| world.block(host, 3));
+        world.crash(down);
+        world.change(leader, add(3, 3)).unwrap();
+        world.start(3);
+        world.run_for(HEALTH_DELAY);
+        // It is still a member, so it must not have exited.
+        assert!(world.status_of(3).members.is_empty());
+
+        world.change(follower, remove(3, false)).unwrap();
+        world.change(follower, add(3, 3)).unwrap();
+        world.require_exit(3, REMOVED_ERROR);
+        world.wipe(3);
+        world.voters.insert(3);
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(world.status_of(3).id, 5);
+    });
+}
+
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_dead_member_that_was_replaced_exits_when_it_returns() {
