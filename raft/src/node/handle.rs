@@ -237,6 +237,12 @@ impl NodeHandle {
         self.node.barrier.has_registry_matched() && !self.node.state.is_diverged()
     }
 
+    /// The node id of an earlier member of this name that is still a voter. Until this member has replaced it, the cluster
+    /// lacks one vote.
+    pub fn voting_predecessor(&self) -> Option<MemberId> {
+        self.node.view.voting_predecessor()
+    }
+
     /// For how long this member may have missed changes.
     ///
     /// On a follower, this is the time since its registry last included everything that a leader with a quorum had

@@ -81,6 +81,13 @@ pub(in crate::http) async fn readyz(
     }
     if sync {
         checks.extend(sync_checks(node.as_ref()));
+        // A rollout that went on now would take the next vote away.
+        let predecessor = node.as_ref().and_then(NodeHandle::voting_predecessor);
+        checks.extend(predecessor.map(|id| {
+            ProbeCheck::new("voter", false, || {
+                format!("the member has not yet replaced its predecessor of the same name (id {id}) as a voter")
+            })
+        }));
     }
     probe_response("readyz", &checks, verbose)
 }

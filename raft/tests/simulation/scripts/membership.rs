@@ -1,6 +1,6 @@
 //! Plays the membership changes that operators request, and checks the responses that they get.
 
-use raftlookupd_raft::{Error, MembershipChange};
+use raftlookupd_raft::{Error, MembershipChange, NodeHandle};
 
 use super::play;
 use super::steps::{create_topic, play_idle};
@@ -9,6 +9,7 @@ use crate::network::address;
 use crate::operator::REMOVED_ERROR;
 use crate::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use crate::repairs::Replacement;
+use crate::world::World;
 
 /// Announces the member of one host at the address of the same or another host.
 pub fn add(member: HostId, at: HostId) -> MembershipChange {
@@ -206,6 +207,34 @@ fn a_dead_member_that_was_replaced_exits_when_it_returns() {
         world.voters.insert(3);
         world.require_recovery(HEALTH_DELAY);
         world.require_true_health();
+    });
+}
+
+/// With these disks, both new members stay learners.
+#[test]
+#[ignore = "run by tests/run long"]
+fn only_a_learner_that_replaces_a_voter_has_a_voting_predecessor() {
+    play(|world, leader, [wiped, _]| {
+        let old_id = world.status_of(wiped).id;
+        world.change(leader, add(3, 3)).unwrap();
+        world.start(3);
+        world.wipe(wiped);
+        for host in [wiped, 3] {
+            world.slow_disk(host, 700);
+        }
+        world.run_for(HEALTH_DELAY);
+        let predecessor =
+            |world: &World, host| world.inspect(host, NodeHandle::voting_predecessor).unwrap();
+        assert_eq!(world.status_of(3).members.len(), 5);
+        assert_eq!(predecessor(world, wiped), Some(old_id));
+        assert_eq!(
+            (predecessor(world, 3), predecessor(world, leader)),
+            (None, None)
+        );
+
+        world.voters.insert(3);
+        world.require_recovery(HEALTH_DELAY);
+        assert_eq!(predecessor(world, wiped), None);
     });
 }
 
