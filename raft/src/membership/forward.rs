@@ -55,13 +55,10 @@ impl ChangeForwarder {
             .await
             .map_err(|_| Error::NoQuorum)?;
         let is_transfer = matches!(change, MembershipChange::TransferLeader { .. });
-        let leader_changes = self.view.leader_changes();
         let (mut leader, mut is_retry) = (before.leader_id(), false);
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            // Each election pauses writes, so a transferee that keeps losing gets only a second chance.
-            let has_lost_twice = is_transfer && self.view.leader_changes() >= leader_changes + 2;
-            if remaining.is_zero() || has_lost_twice {
+            if remaining.is_zero() {
                 return Err(Error::OutcomeUnknown);
             }
             match self.attempt(leader, change.clone(), remaining).await {
@@ -81,6 +78,13 @@ impl ChangeForwarder {
                 return Ok(affected);
             }
             leader = now.leader_id();
+            // The next leader may not know that the request has already cost an election, and would pause writes again.
+            if is_transfer
+                && leader.is_some()
+                && (leader, now.term) != (before.leader_id(), before.term)
+            {
+                return Err(Error::OutcomeUnknown);
+            }
         }
     }
 

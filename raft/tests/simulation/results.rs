@@ -40,6 +40,8 @@ pub struct Requests {
     memberships: Vec<Membership>,
     /// For each effect, the requests that may have caused it.
     causes: Vec<Vec<usize>>,
+    /// How often a leader has stepped down on request.
+    pub step_downs: usize,
 }
 
 impl Requests {
@@ -82,6 +84,7 @@ impl Requests {
     }
 
     pub fn check_effect(&mut self, effect: Effect) {
+        self.step_downs += usize::from(matches!(effect, Effect::StepDown));
         let may_have_caused = |request: &Request| match (&effect, &self.memberships[..]) {
             _ if request.state == State::Succeeded => false,
             (Effect::Membership, [.., before, after]) => advances(&request.change, before, after),

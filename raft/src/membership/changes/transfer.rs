@@ -18,8 +18,8 @@ use crate::peer::message::{RemoteError, RpcResult};
 use crate::timing::MEMBERSHIP_REQUEST_TIMEOUT;
 use crate::types::PeerNode;
 
-/// The term in which this member last stepped down on request, and when.
-pub(super) type UndecidedTransfer = Mutex<Option<(u64, Instant)>>;
+/// When this member last stepped down on request, unless that transfer has succeeded.
+pub(super) type UndecidedTransfer = Mutex<Option<Instant>>;
 
 impl MembershipCoordinator {
     pub(super) async fn transfer_leadership(&self, to: Option<&str>) -> RpcResult<AffectedMember> {
@@ -46,11 +46,10 @@ impl MembershipCoordinator {
         Ok(AffectedMember { id, name })
     }
 
-    /// Fails while the request for which this member has stepped down in this term may still be retried.
+    /// Fails while the request for which this member has stepped down may still be retried. The term does not matter,
+    /// because this member may have won the election that followed.
     pub(super) fn check_transfer_is_decided(&self) -> RpcResult<()> {
-        let is_retried = |(term, stepped_down_at): (u64, Instant)| {
-            term == self.view.term() && stepped_down_at.elapsed() < MEMBERSHIP_REQUEST_TIMEOUT
-        };
+        let is_retried = |since: Instant| since.elapsed() < MEMBERSHIP_REQUEST_TIMEOUT;
         if self.undecided_transfer.lock().is_some_and(is_retried) {
             return Err(RemoteError::NotLeader);
         }
@@ -64,15 +63,18 @@ impl MembershipCoordinator {
         named: Option<MemberId>,
         describe_refusal: impl FnOnce(TransferError) -> String,
     ) -> RpcResult<MemberId> {
-        let (term, mut has_stepped_down) = (self.view.term(), false);
+        let mut has_stepped_down = false;
         let on_step_down = || {
             observer::report(|| Observation::SteppedDownOnRequest);
             has_stepped_down = true;
-            *self.undecided_transfer.lock() = Some((term, Instant::now()));
+            *self.undecided_transfer.lock() = Some(Instant::now());
         };
         let transfer = &self.leadership_transfer;
         match transfer.transfer(cluster, named, on_step_down).await {
-            Ok(leader) => Ok(leader),
+            Ok(leader) => {
+                *self.undecided_transfer.lock() = None;
+                Ok(leader)
+            }
             Err(error) if has_stepped_down => {
                 tracing::warn!(%error, "a requested transfer of the leadership has not succeeded");
                 Err(RemoteError::NotLeader)

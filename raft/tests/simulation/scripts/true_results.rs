@@ -7,6 +7,7 @@ use super::membership::{add, move_to, remove, transfer_to};
 use super::play;
 use super::steps::play_idle;
 use crate::context::{FOREVER, HostId, SECOND, Time, between};
+use crate::observer;
 use crate::operator::{HTTP_CHANGE_TIMEOUT, REMOVED_ERROR, Response};
 use crate::properties::HEALTH_DELAY;
 use crate::world::World;
@@ -89,6 +90,34 @@ fn a_transfer_that_nobody_has_won_is_repeated_only_by_the_next_request() {
         world.change(leader, change).unwrap();
         assert_eq!(world.leader_and_term(), (transferee, term + 1));
     });
+}
+
+/// With these disks, the transferee is often not elected in time, and any member can win the next election.
+#[test]
+#[ignore = "run by tests/run long"]
+fn one_request_starts_one_transfer() {
+    for is_removal in [false, true] {
+        for sync_time in [700, 800, 900] {
+            play(|world, leader, [transferee, at]| {
+                let change = if is_removal {
+                    remove(leader, true)
+                } else {
+                    transfer_to(transferee)
+                };
+                world.hosts[leader].expected_error = Some(REMOVED_ERROR);
+                (0..3).for_each(|host| world.slow_disk(host, sync_time));
+                world.run_for(2 * SECOND);
+                let response = world.request_change_within(at, change, HTTP_CHANGE_TIMEOUT);
+                // The invariant *true results* checks the result.
+                let _ = world.final_result(response);
+                let count = observer::with(|observer| observer.invariants.requests.step_downs);
+                assert!(
+                    count <= 1,
+                    "{count} transfers, with syncs of {sync_time} ms"
+                );
+            });
+        }
+    }
 }
 
 /// The member is a learner already, and asks for its promotion while the record of its removal waits for the disks. The
