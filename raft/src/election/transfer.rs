@@ -101,9 +101,10 @@ impl Drop for TransferGuard<'_> {
 
 impl LeadershipTransfer {
     /// Whether this member leads under its stored vote. The view names a replaced leader until it has stored its next
-    /// vote, which takes as long as its disk hangs.
-    pub(super) fn is_leader(&self) -> bool {
-        self.view.is_leader() && self.read_state.vote().is_some()
+    /// vote and truncated its log, which takes as long as its disk hangs.
+    pub(crate) fn is_leader(&self) -> bool {
+        let voted_for = self.read_state.vote().map(|vote| vote.leader_id.node_id);
+        self.view.is_leader() && voted_for == Some(self.view.own_id())
     }
 
     /// The cluster without a measurement, in which the members that call this one count as working. A leader that is

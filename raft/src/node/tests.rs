@@ -550,6 +550,19 @@ fn a_leader_changes_no_membership_before_its_first_commit() {
 }
 
 #[test]
+fn a_member_that_has_voted_for_another_does_not_lead_whatever_its_view_shows() {
+    run_in_real_time(async {
+        let member = Member::start_in(tempdir().unwrap(), 1).await;
+        let node = &member.node;
+        node.raft.trigger().elect().await.unwrap();
+        wait_until(|| node.leadership_transfer.is_leader()).await;
+        let vote = Vote::new_committed(2, 2);
+        node.log_store.read_state().set_vote(Some(vote));
+        assert!(node.view.is_leader() && !node.leadership_transfer.is_leader());
+    });
+}
+
+#[test]
 fn a_member_that_has_lost_its_log_and_its_votes_does_not_start() {
     run_in_real_time(async {
         let (old, new) = (tempdir().unwrap(), tempdir().unwrap());
