@@ -423,7 +423,8 @@ impl MembershipCoordinator {
             }
             if existing.address == address {
                 return Err(RemoteError::Rejected(format!(
-                    "{address} is the address of member {} (id {id})",
+                    "{address} is the address of member {0} (id {id}); if that member is gone for good, first run \
+                     `raftlookupd cluster remove {0}`",
                     existing.name
                 )));
             }

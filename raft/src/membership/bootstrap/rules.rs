@@ -167,7 +167,8 @@ pub(super) fn check_addresses(me: &Hello, formed: &ClusterInfo) -> Result<()> {
         {
             return Err(Error::Membership(format!(
                 "--initial-cluster: {name} is listed at {address}, but recorded at {} for the cluster that \
-                 responds there: correct the list",
+                 responds there: correct the list. If the list is right because {name} has a new machine too, first \
+                 run `raftlookupd cluster move {name} {address}` against a member of the cluster",
                 node.address
             )));
         }

@@ -46,11 +46,9 @@ fn a_member_joins_only_once_it_is_announced() {
         let member = world.status_of(at).members.pop().unwrap();
         assert!(!member.is_voter && !member.has_joined, "{member:?}");
 
-        assert!(
-            world
-                .rejection(at, add(5, other))
-                .contains("is the address of")
-        );
+        let reason = world.rejection(at, add(5, other));
+        let remedy = format!("cluster remove {}", name(other));
+        assert!(reason.contains("is the address of") && reason.contains(&remedy));
         assert_eq!(world.change(at, add(3, 3)).unwrap().id, 4);
         world.voters.insert(3);
         world.require_recovery(HEALTH_DELAY);
