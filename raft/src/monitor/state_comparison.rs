@@ -6,13 +6,19 @@
 //! release that applies an event differently is noticed at the first member that is upgraded.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::registry::values::MemberId;
+use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::message::StateHashResponse;
+
+/// A former member with another history is reported for this long after its last entries. A leader without a quorum is
+/// silent for seconds at a time.
+const FORMER_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The results of comparisons since the start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,6 +33,8 @@ pub struct StateComparisons {
     matching_members: BTreeSet<MemberId>,
     /// The last leader that has committed another history. This member may be unable to follow it.
     forked_leader: Option<MemberId>,
+    /// When each peer has last shown another history.
+    forks_seen_at: BTreeMap<MemberId, Instant>,
 }
 
 impl StateComparisons {
@@ -92,6 +100,7 @@ impl ComparisonTracker {
         if has_quorum {
             comparisons.forked_leader = Some(id);
         }
+        comparisons.forks_seen_at.insert(id, Instant::now());
         let is_new = comparisons.record(id, peer, false);
         drop(comparisons);
         if is_new {
@@ -123,11 +132,17 @@ impl ComparisonTracker {
         self.0.lock().record_no_response(id);
     }
 
-    /// Forgets former members.
+    /// Forgets former members, except those that keep showing another history.
     pub(super) fn retain(&self, is_member: impl Fn(MemberId) -> bool) {
-        let mut comparisons = self.0.lock();
-        comparisons.differing_members.retain(|id, _| is_member(*id));
-        comparisons.matching_members.retain(|id| is_member(*id));
+        let StateComparisons {
+            differing_members,
+            matching_members,
+            forks_seen_at,
+            ..
+        } = &mut *self.0.lock();
+        forks_seen_at.retain(|_, at| at.elapsed() < FORMER_MEMBER_TIMEOUT);
+        differing_members.retain(|id, _| is_member(*id) || forks_seen_at.contains_key(id));
+        matching_members.retain(|id| is_member(*id));
     }
 }
 
@@ -204,6 +219,17 @@ mod tests {
         assert!(has_diverged());
         report.0.lock().record(3, "m3", true);
         assert!(!has_diverged(), "a majority has this member's registry");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_former_member_is_remembered_while_it_shows_another_history() {
+        let report = ComparisonTracker::default();
+        report.record_fork(9, "m9", true);
+        for (seconds, is_remembered) in [(9, true), (2, false)] {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            report.retain(|id| id != 9);
+            assert_eq!(report.has_different_registry(9), is_remembered);
+        }
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::cluster_state::identity::{self, OwnMembership, record_boot};
 use crate::config::{BootstrapMode, MemberConfig};
 use crate::consensus::applied_state::AppliedState;
 use crate::environment::Environment;
+use crate::health::Alarm;
 use crate::owner::SharedOwner;
 use crate::peer::connection::ConnectFuture;
 use crate::peer::identity::boot_history::AckWatermark;
@@ -201,6 +202,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 fn caller(id: MemberId, boot_id: u64) -> RemoteCaller {
     RemoteCaller::Member {
         id,
+        name: node(id).name.into(),
         boot_id,
         is_known: true,
     }
@@ -331,6 +333,17 @@ fn a_committed_entry_of_another_history_marks_the_registry_as_diverged() {
         assert!(member.rejects(3, commit_first_entry(2, 3)).await);
         assert!(member.node.state.is_diverged());
         assert!(member.rejects(3, snapshot_chunk(2, 3, 9)).await);
+    });
+}
+
+#[test]
+fn a_former_member_with_another_history_is_reported_by_its_name() {
+    run_in_real_time(async {
+        let member = Member::start_as_follower().await;
+        assert!(member.rejects(9, commit_first_entry(2, 9)).await);
+        let peer = "m9 (id 9, which is not a current member)";
+        let alarm = Alarm::StateDiffers(vec![peer.into()]);
+        assert_eq!(member.node.reports.own_alarms(), [alarm]);
     });
 }
 

@@ -314,13 +314,13 @@ impl<S: RpcService> Server<S> {
         loop {
             let (request_id, request) =
                 tokio::time::timeout(CONNECTION_TIMEOUT, frames.receive()).await??;
-            if !self.service.is_still_verified(sender) {
+            if !self.service.is_still_verified(sender.clone()) {
                 let reason = "another process acts for the member now";
                 return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
             }
             let response = tokio::select! {
                 biased;
-                response = tokio::time::timeout(CONNECTION_TIMEOUT, self.service.handle(sender, request)) => response?,
+                response = tokio::time::timeout(CONNECTION_TIMEOUT, self.service.handle(sender.clone(), request)) => response?,
                 // The caller has timed out and will dial again. Without this branch, abandoned requests would pile up.
                 error = frames.wait_for_close() => return Err(error),
             };

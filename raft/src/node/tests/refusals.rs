@@ -220,6 +220,7 @@ fn an_unverified_caller_is_served_only_until_the_membership_lists_it() {
         let is_served = |id, is_known| {
             let caller = RemoteCaller::Member {
                 id,
+                name: "m".into(),
                 boot_id: 0,
                 is_known,
             };

@@ -1,8 +1,8 @@
 //! Holds the identity of this process, and decides which connections it accepts and whether it is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
@@ -35,11 +35,13 @@ pub(crate) struct Witness {
 }
 
 /// The client of an accepted connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RemoteCaller {
     /// A member of our cluster.
     Member {
         id: MemberId,
+        /// The name in its handshake. The membership has none for a former member.
+        name: Arc<str>,
         boot_id: u64,
         /// Whether the client is in the local membership. If not, it has just joined or was removed.
         is_known: bool,
@@ -262,6 +264,7 @@ impl LocalIdentity {
             // An unknown id is accepted, because this member's log may lack the entry that admits the client.
             known => Ok(RemoteCaller::Member {
                 id,
+                name: handshake_request.from.name.as_str().into(),
                 boot_id: handshake_request.from.boot_id,
                 is_known: known.is_some(),
             }),

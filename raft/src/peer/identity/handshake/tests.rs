@@ -38,6 +38,7 @@ fn connections_are_admitted_or_refused() {
         let boot_id = client.identity().boot_id;
         let expected = RemoteCaller::Member {
             id,
+            name: client.identity().name.into(),
             boot_id,
             is_known,
         };
