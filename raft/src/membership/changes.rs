@@ -124,7 +124,7 @@ impl MembershipCoordinator {
 
     /// An id that no member has ever had. A removed member is no longer in the membership, but its
     /// row stays in the registry.
-    fn next_id(&self, members: &BTreeMap<MemberId, PeerNode>) -> MemberId {
+    pub(crate) fn next_id(&self, members: &BTreeMap<MemberId, PeerNode>) -> MemberId {
         let in_membership = members.last_key_value().map(|(id, _)| *id);
         let in_registry = self.state.read(|db| db.max_member_id());
         in_membership.max(in_registry).map_or(1, |last| last + 1)

@@ -23,8 +23,7 @@ pub(super) fn witness_against_only_voter(
     view: &ClusterView,
 ) -> Option<String> {
     let witness = local_identity.last_witness().borrow().clone()?;
-    let is_only_voter = view.is_quorum(&[view.own_id()].into());
-    (is_only_voter && witness.seen_at.elapsed() < WITNESS_TIMEOUT).then_some(witness.name)
+    (view.is_only_voter() && witness.seen_at.elapsed() < WITNESS_TIMEOUT).then_some(witness.name)
 }
 
 /// Marks the registry as outdated while there is such a peer. Runs for as long as the member does.

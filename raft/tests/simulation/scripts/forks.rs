@@ -102,8 +102,8 @@ fn a_snapshot_does_not_replace_the_only_copy_of_acknowledged_writes() {
 }
 
 /// Grows a single member into a cluster of three, and puts that member back to a copy from before. Its list names no
-/// peer, so it dials nobody.
-fn restore_only_voter(way_out: impl Fn(&mut World)) {
+/// peer, so it dials nobody. If it has lost its disk in between, its peers know the machine under another id.
+fn restore_only_voter(has_lost_disk: bool, way_out: impl Fn(&mut World)) {
     play(|world, _, []| {
         world.is_idle = true;
         world.shut_down(0);
@@ -114,6 +114,11 @@ fn restore_only_voter(way_out: impl Fn(&mut World)) {
             world.add(0, host);
         }
         world.require_recovery(HEALTH_DELAY);
+        if has_lost_disk {
+            world.wipe(0);
+            world.require_recovery(HEALTH_DELAY);
+            world.run_for(HEALTH_DELAY);
+        }
         world.commit(0, &create_topic("newer"));
         world.crash(0);
         world.commit(1, &create_topic("newer"));
@@ -141,20 +146,22 @@ fn restore_only_voter(way_out: impl Fn(&mut World)) {
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_restored_only_voter_waits_for_the_operator_and_can_rejoin() {
-    restore_only_voter(|world| {
-        world.crash(0);
-        set_aside(&world.data_path(0)).unwrap();
-        world.hosts[0].configure = None;
-        world.require_recovery(HEALTH_DELAY);
-        world.require_same_state();
-        assert!(world.has_topic(0, "newer"));
-    });
+    for has_lost_disk in [false, true] {
+        restore_only_voter(has_lost_disk, |world| {
+            world.crash(0);
+            set_aside(&world.data_path(0)).unwrap();
+            world.hosts[0].configure = None;
+            world.require_recovery(HEALTH_DELAY);
+            world.require_same_state();
+            assert!(world.has_topic(0, "newer"));
+        });
+    }
 }
 
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_restored_only_voter_continues_once_the_other_members_are_gone() {
-    restore_only_voter(|world| {
+    restore_only_voter(false, |world| {
         (1..3).for_each(|host| world.stop(host));
         world.run_for(25 * SECOND);
         assert!(!world.confirms_read(0), "the others may only be restarting");
