@@ -27,7 +27,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::view::ClusterView;
-use crate::config::{BootstrapMode, MemberConfig};
+use crate::config::MemberConfig;
 use crate::consensus::registry_state::RegistryState;
 use crate::error::{Error, FatalError, FatalSender, Result};
 use crate::health::{Alarm, describe_rollback};
@@ -225,7 +225,7 @@ pub(crate) async fn set_aside_at_next_start(
     leader: &str,
 ) -> Result<()> {
     let display_path = config.data_path.display();
-    if config.bootstrap_mode == BootstrapMode::SingleMember {
+    if config.bootstrap_mode.initial_cluster().len() <= 1 {
         // With an empty data path, this member would bootstrap a second cluster.
         return Err(Error::Membership(format!(
             "{}, and {leader} leads a quorum without it. Run raftlookupd recover --set-aside --data-path \
@@ -251,6 +251,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::config::BootstrapMode;
     use crate::monitor::reports::tests::empty_reports;
     use crate::node::tests::config;
     use crate::peer::message::{ClusterInfo, HelloResponse, Request, Response};
@@ -348,6 +349,21 @@ mod tests {
                 Some(FatalError::Membership(_))
             ));
         });
+    }
+
+    /// A cluster that has grown from one member works without a change of that member's list.
+    #[tokio::test]
+    async fn a_member_whose_list_names_only_itself_does_not_set_its_data_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let only_itself = [("m1".to_string(), "1".to_string())];
+        let config = MemberConfig {
+            bootstrap_mode: BootstrapMode::InitialCluster(only_itself.into()),
+            data_path: dir.path().into(),
+            ..config(&dir)
+        };
+        let result = set_aside_at_next_start(&config, "m2", "m3").await;
+        assert!(matches!(result, Err(Error::Membership(_))), "{result:?}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
