@@ -18,7 +18,7 @@
 //!   never reused. Last, the member leaves the membership.
 //! - A member that has moved may only ask for its new address to be recorded, until the leader has checked that nothing
 //!   responds at the old address. The process may be a copy that was started before its original.
-//! - The leader records an address that a member reports only after it has found the member there.
+//! - The leader records the new address of a member only after it has found the member there.
 
 pub(crate) mod address;
 pub(crate) mod bootstrap;

@@ -271,8 +271,16 @@ impl MembershipCoordinator {
             return Err(RemoteError::NotLeader);
         }
         // A single member may have no peer port, and has no peer that could be misled.
-        if self.view.other_nodes().is_empty() {
+        if self.view.other_nodes().values().all(PeerNode::is_announced) {
             return Ok(true);
+        }
+        // The leader would also find itself at an address that works only on its own machine.
+        if id == self.view.own_id() && self.instance_at(&node.address).await == Some(node.instance)
+        {
+            return Err(RemoteError::Rejected(format!(
+                "{} leads, and still responds at {}: only another leader can check {address}",
+                node.name, node.address
+            )));
         }
         let reason = match self.identify(address).await {
             Ok(found) if found.instance == node.instance => return Ok(true),

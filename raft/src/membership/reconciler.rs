@@ -35,6 +35,9 @@ const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between log lines.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+/// An ordinary move is refused for a few seconds, while the member may still return at its old address.
+const ADDRESS_WARNING_DELAY: Duration = Duration::from_secs(10);
+
 /// Makes this member a voter at its current address.
 pub(crate) struct VoterReconciler {
     pub(crate) hello: Hello,
@@ -59,7 +62,8 @@ impl VoterReconciler {
 
     /// Asks the leader to record this member's address and to promote it, until both are done.
     async fn reconcile(&self) {
-        let (mut last_logged, mut pause) = (tokio::time::Instant::now(), RETRY_INTERVAL);
+        let started_at = tokio::time::Instant::now();
+        let (mut last_logged, mut pause) = (started_at, RETRY_INTERVAL);
         while !self.is_reconciled() {
             let result = self.request_promotion().await;
             let is_refused = matches!(result, Err(CallError::Remote(RemoteError::Rejected(_))));
@@ -67,7 +71,8 @@ impl VoterReconciler {
                 && last_logged.elapsed() > WAITING_LOG_INTERVAL
             {
                 last_logged = tokio::time::Instant::now();
-                self.log_waiting(&error, is_refused);
+                let is_lasting = started_at.elapsed() > ADDRESS_WARNING_DELAY;
+                self.log_waiting(&error, is_refused && is_lasting);
             }
             tokio::time::sleep(if is_refused { pause } else { RETRY_INTERVAL }).await;
             if is_refused {
@@ -76,10 +81,10 @@ impl VoterReconciler {
         }
     }
 
-    fn log_waiting(&self, error: &CallError, is_refused: bool) {
+    fn log_waiting(&self, error: &CallError, is_lasting_refusal: bool) {
         let address = &self.request.address;
         let own = self.view.node(self.request.id);
-        match own.filter(|own| is_refused && own.address != *address) {
+        match own.filter(|own| is_lasting_refusal && own.address != *address) {
             Some(own) if self.refusal_log_limiter.allows("address") => tracing::warn!(
                 address,
                 recorded = own.address,

@@ -20,6 +20,9 @@ use super::file_system::FileSystem;
 
 pub const HOSTS: usize = 7;
 
+/// The address of this host leads every host to itself.
+pub const LOCALHOST: HostId = HOSTS;
+
 /// The name of the temporary directory of a simulation begins with this.
 pub const DIRECTORY_PREFIX: &str = "raftlookupd-simulation-";
 
@@ -160,6 +163,7 @@ impl Network {
         let network = self.clone();
         Arc::new(move |address, mss| {
             let to = HostId::from(address.port() - FIRST_PORT);
+            let to = if to == LOCALHOST { from } else { to };
             Box::pin(network.clone().connect(from, to, mss))
         })
     }

@@ -8,7 +8,7 @@ use super::membership::transfer_to;
 use super::steps::act_as;
 use super::{ELECTION_RECOVERY_TIMEOUT, play};
 use crate::context::{HostId, SECOND, name};
-use crate::network::address;
+use crate::network::{LOCALHOST, address};
 use crate::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use crate::world::World;
 
@@ -110,4 +110,20 @@ fn an_address_at_which_the_member_does_not_respond_is_not_recorded() {
             world.require_true_health();
         });
     }
+}
+
+/// The leader's own dial would succeed, but that says nothing about the other machines.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_leader_does_not_record_an_address_that_works_only_on_its_own_machine() {
+    play(|world, leader, [mistyped, _]| {
+        world.start_with(mistyped, |config| {
+            config.peer_broadcast_address = address(LOCALHOST).to_string();
+        });
+        world.require_recovery(HEALTH_DELAY);
+        world.change(leader, transfer_to(mistyped)).unwrap();
+        world.run_for(HEALTH_DELAY);
+        let recorded = &world.status_of(mistyped).members[mistyped].peer_address;
+        assert_eq!(*recorded, address(mistyped).to_string());
+    });
 }
