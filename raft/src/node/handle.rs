@@ -249,6 +249,10 @@ impl NodeHandle {
     /// committed. On the leader, it is the time since a quorum last acknowledged a message. If neither has happened
     /// since the start, it is the age of the last time recorded in the registry.
     pub fn staleness(&self) -> Duration {
+        // An outdated only voter is a quorum by itself, but has missed everything since its start at least.
+        if self.node.state.is_outdated() {
+            return self.node.barrier.uptime();
+        }
         let confirmed = self.node.barrier.last_confirmed();
         let since = confirmed.max(self.node.leader_contact.up_to_date_at());
         // This also holds for a former leader, since nothing was committed without it while it had a quorum.
@@ -339,12 +343,14 @@ impl NodeHandle {
         });
         let (pending_events, committed_events) = self.node.batcher.event_counts();
         let applied = self.node.state.applied_point();
+        let leader = self.node.leader_contact.leader_with_quorum(&self.node.view);
         Status {
             cluster_id: format!("{:032x}", self.node.own_membership.cluster),
             id: self.node.own_membership.id,
             name: self.node.hello.name.clone(),
             initial_cluster: self.node.hello.initial_cluster.clone(),
-            leader: self.node.leader_contact.leader_with_quorum(&self.node.view),
+            // Commands look for a member with a leader, and must not settle for an outdated only voter.
+            leader: leader.filter(|_| !self.node.state.is_outdated()),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: applied.log_id.map_or(0, |id| id.index),

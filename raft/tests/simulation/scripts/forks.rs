@@ -133,8 +133,12 @@ fn restore_only_voter(has_lost_disk: bool, way_out: impl Fn(&mut World)) {
         for duration in [3 * SECOND, 40 * SECOND] {
             world.run_for(duration);
             assert!(!world.confirms_read(0) && !world.commits_within(0, "second", SECOND));
-            let alarms = world.health(0).unwrap().alarms;
-            let alarm = alarms.iter().find(|alarm| alarm.kind == "rolled_back");
+            let health = world.health(0).unwrap();
+            assert!(health.leader.is_none() && health.staleness.as_secs() >= 3);
+            let alarm = health
+                .alarms
+                .iter()
+                .find(|alarm| alarm.kind == "rolled_back");
             assert!(alarm.unwrap().summary.contains("recover --set-aside"));
         }
         let refused = world.change(0, add(3, 3));
