@@ -147,13 +147,14 @@ impl ChangeForwarder {
     fn observe(&self, read_index: u64) -> Observation {
         let (nodes, index) = (self.view.nodes(), self.view.membership_index());
         let is_applied = self.membership.state.applied_index() >= read_index.max(index);
-        let leader = self.view.leader();
+        // In this order, a former leader is never seen with its successor's term.
+        let (term, leader) = (self.view.term(), self.view.leader());
         Observation {
             leader: leader.map(|id| AffectedMember {
                 id,
                 name: self.view.name(id),
             }),
-            term: self.view.term(),
+            term,
             members: is_applied.then_some(AppliedMembers { index, nodes }),
         }
     }

@@ -70,7 +70,11 @@ impl Observation {
                     .leader
                     .clone()
                     .filter(|_| self.leader != before.leader)?;
-                let is_wanted = |to: &String| before.member(to).is_some_and(|to| to == leader);
+                let is_wanted = |to: &String| match before.member(to) {
+                    Some(named) => named == leader,
+                    // This member had not caught up, so it could not look the name up.
+                    None => *to == leader.name,
+                };
                 to.as_ref().is_none_or(is_wanted).then_some(leader)
             }
         }
