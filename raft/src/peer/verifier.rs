@@ -7,7 +7,6 @@
 //! | the client | result | decided by |
 //! |---|---|---|
 //! | is another process of the local member | refused: `DuplicateNode` | [`LocalIdentity::is_duplicate`] |
-//! | names an id that the local member, as the only voter, has never given out | refused: `ReceiverRolledBack` | `RpcHandler::admit` |
 //! | has a record that the local member does not cover | refused: `ReceiverRolledBack` | [`LocalIdentity::admit`] |
 //! | names no recipient | a guest | |
 //! | is not of this cluster, or expects another member or data path here | refused | |
