@@ -20,7 +20,7 @@ pub struct SignsOfLife {
     pub last_batch: Option<Instant>,
     /// When it last stored entries, or had all that were committed.
     last_stored: Option<Instant>,
-    /// How long it needed for its last entries.
+    /// How long it may need for its next entries.
     store_time: Duration,
 }
 
@@ -28,7 +28,8 @@ impl SignsOfLife {
     /// Records that the member has just acknowledged new entries, or a chunk of a snapshot.
     pub fn record_stored(&mut self, now: Instant) {
         let previous = self.last_stored.replace(now).unwrap_or(now);
-        self.store_time = now.duration_since(previous).min(MAX_STORE_TIME);
+        // The next entries may arrive just after a sync has begun, and then wait for two.
+        self.store_time = (2 * now.duration_since(previous)).min(MAX_STORE_TIME);
     }
 
     /// Records that the member has just acknowledged a heartbeat, and lacks no committed entry.
@@ -38,8 +39,8 @@ impl SignsOfLife {
 
     /// The member's last sign of life; `None` if there is no evidence.
     pub(crate) fn latest(&self) -> Option<Instant> {
-        // A slow disk gets as long for the next entries as it needed for the last ones. Otherwise, the entries that
-        // record its absence and its return would make it go away again and again.
+        // A slow disk gets time for the next entries. Otherwise, the entries that record its absence and its return
+        // would make it go away again and again.
         let stored = self.last_stored.map(|at| at + self.store_time);
         self.last_batch.max(stored.min(self.last_request))
     }
@@ -83,10 +84,10 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_gets_as_long_as_it_needed_before() {
+    fn a_slow_disk_gets_twice_as_long_as_it_needed_before() {
         for (events, expected) in [
             ("up-to-date@0 store@5 call@9", 9),
-            ("up-to-date@0 store@5 up-to-date@20 call@60", 25),
+            ("up-to-date@0 store@4 up-to-date@20 call@60", 28),
             ("up-to-date@0 store@5 up-to-date@20 store@20 call@60", 20),
             ("up-to-date@0 store@100 call@200", 110),
         ] {
