@@ -2,9 +2,13 @@
 
 use super::membership::transfer_to;
 use super::{STEP_DOWN_RECOVERY_TIMEOUT, play};
-use crate::context::{FOREVER, SECOND};
+use crate::context::{FOREVER, SECOND, Time};
 use crate::faults::LinkFault;
 use crate::properties::HEALTH_DELAY;
+
+/// The next probe of a link comes within five seconds, and the link counts as broken three seconds later. The leader, which
+/// still commits over its old connections, resigns after seven more, and the election takes one.
+const POOR_LINKS_RECOVERY_TIMEOUT: Time = 17 * SECOND;
 
 #[test]
 #[ignore = "run by tests/run long"]
@@ -49,7 +53,7 @@ fn a_leader_whose_links_break_again_is_replaced_again() {
             }
             world.crash(restarted);
             world.start(restarted);
-            world.require_writes(&[restarted], HEALTH_DELAY);
+            world.require_writes(&[restarted], POOR_LINKS_RECOVERY_TIMEOUT);
             world.require_recovery(HEALTH_DELAY);
         }
     });

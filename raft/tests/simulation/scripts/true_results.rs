@@ -68,8 +68,11 @@ fn a_transfer_whose_election_is_late_is_not_refused() {
             world.repair(transferee);
             world.run_until(|world| world.leader().is_some());
             // A member that removes itself may exit before it responds.
-            let result = world.wait_for(response);
-            assert!(!matches!(result, Some(Err(_))), "{result:?}");
+            if let Some(Err(error)) = world.wait_for(response) {
+                // The transferee hands the leadership back if it has not noticed yet that its disk works again.
+                assert!(matches!(error, Error::OutcomeUnknown), "{error:?}");
+                assert_eq!(world.leader_and_term().0, leader);
+            }
         });
     }
 }
