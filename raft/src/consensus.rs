@@ -16,19 +16,19 @@
 //! # Why we may depart from textbook Raft
 //!
 //! An entry is *committed* when it is durable at a quorum. openraft's commit index can be ahead of that, so nothing may
-//! act on that index alone.
+//! act on that index alone. The names in bold are the invariants that `raft/tests/simulation/invariants.rs` checks.
 //!
 //! | departure | why it is safe | what must stay true |
 //! |---|---|---|
-//! | Entries are reported to openraft as flushed before their sync, so that the leader and its followers sync at the same time (`durable_index`). | A follower's acknowledgement, a leader's announcement of a commit, `apply` and the next membership entry all wait for the disk. | An entry is durable at a quorum before any member applies it, or writes the next membership entry after it. |
-//! | A candidate collects votes before it has stored its own (`election::campaign`). | These early votes elect nobody. openraft stores the candidate's vote, then repeats the requests, and counts only those responses. | A member sends entries only under its durable vote. |
-//! | The flag `committed` of a vote is not synced (`log_store`). | Every start reads the vote as uncommitted, so a former leader needs a new term. It may have lost entries that its followers have. | No leader id leads in two boots. |
-//! | The vote and the entries are in separate files. | `save_vote` returns when the vote is durable, and openraft appends that leader's entries only afterwards. | After a crash, the stored vote is not below the leader of the last entry. |
-//! | The commit position is not synced. | It is a record in the WAL, after the entries that it covers and the truncations before them. A crash loses only the end of the WAL. | A start applies only committed entries. |
-//! | Reads use our own ReadIndex (`read::barrier`). | After the read has begun, a quorum of the leader's newest membership still has the leader's vote. The leader records a commit before anyone learns of it. | The read index covers every entry that any client has seen before. |
-//! | A follower can hold a read lease (`read_lease`). | The voters that have granted the lease hold their votes until it has expired. A new entry is applied and announced only after the holder has acknowledged it, or the lease has expired. | While a lease covers reads, no member has applied a later entry. |
-//! | A member that has lost its disk rejoins under its name (`membership::changes`). | It gets a new node id, which has never voted, and learns that id only after the admission is committed. | Each node id belongs to one data path. |
-//! | A member that was restored from an older copy can keep its node id (`node::startup::rollback`). | It first hears from all other voters. It then votes only in terms after theirs, and only for a log as new as the newest of theirs. It can forget this in a restart, and an only voter knows nothing until a peer calls it (`node::fencing::only_voter`). `docs/limits.md` describes both limits. | Every later leader has all committed entries. |
+//! | Entries are reported to openraft as flushed before their sync, so that the leader and its followers sync at the same time (`durable_index`). | A follower's acknowledgement, a leader's announcement of a commit, `apply` and the next membership entry all wait for the disk. | **Commitment**: an entry is durable at a quorum before any member applies it, or writes the next membership entry after it. **Lasting commits**: no truncation, purge or start then removes it before a snapshot has replaced it. |
+//! | A candidate collects votes before it has stored its own (`election::campaign`). | These early votes elect nobody. openraft stores the candidate's vote, then repeats the requests, and counts only those responses. | **Stored votes**: a member sends entries only under its durable vote. |
+//! | The flag `committed` of a vote is not synced (`log_store`). | Every start reads the vote as uncommitted, so a former leader needs a new term. It may have lost entries that its followers have. | **Election safety**: no leader id leads in two boots. |
+//! | The vote and the entries are in separate files. | `save_vote` returns when the vote is durable, and openraft appends that leader's entries only afterwards. | **Stored votes**: after a crash, the stored vote is not below the leader of the last entry. |
+//! | The commit position is not synced. | It is a record in the WAL, after the entries that it covers and the truncations before them. A crash loses only the end of the WAL. | **Commitment**: a start applies only committed entries. |
+//! | Reads use our own ReadIndex (`read::barrier`). | After the read has begun, a quorum of the leader's newest membership still has the leader's vote. The leader records a commit before anyone learns of it. | **Confirmed reads**: a read index has those confirmations, and covers every entry that any member had applied before. |
+//! | A follower can hold a read lease (`read_lease`). | The voters that have granted the lease hold their votes until it has expired. A new entry is applied and announced only after the holder has acknowledged it, or the lease has expired. | **Exclusive leases**: while a lease covers reads, no member has applied a later entry, and no later leader has been elected. |
+//! | A member that has lost its disk rejoins under its name (`membership::changes`). | It gets a new node id, which has never voted, and learns that id only after the admission is committed. | **Node identity**: each node id belongs to one data path, and is used only after its admission is committed. |
+//! | A member that was restored from an older copy can keep its node id (`node::startup::rollback`). | It first hears from all other voters. It then votes only in terms after theirs, and only for a log as new as the newest of theirs. It can forget this in a restart, and an only voter knows nothing until a peer calls it (`node::fencing::only_voter`). `docs/limits.md` describes both limits. | **Informed votes**: a member votes only for a log that is as new as each committed entry that it has ever stored. **Leader completeness**: every later leader has all committed entries. |
 //!
 //! # What we assume about openraft 0.9.25
 //!
@@ -71,7 +71,7 @@ pub(crate) mod durable_index;
 pub mod log_store;
 pub(crate) mod network;
 pub mod observer;
-mod read_lease;
+pub(crate) mod read_lease;
 pub(crate) mod read_state;
 pub(crate) mod registry_state;
 pub(crate) mod replication;

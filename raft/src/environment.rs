@@ -1,9 +1,11 @@
 //! Collects what a member takes from its machine, apart from files and clocks, so that a simulation can replace it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_storage::wal::{Disk, SystemDisk};
 
+use crate::consensus::read_lease::LEASE_DURATION;
 use crate::error::{Error, Result};
 use crate::peer::connection::{Dialer, Listener, system_dialer, system_listener};
 
@@ -17,6 +19,9 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     /// The source of cluster ids, instances and boot ids. It is never used for authentication.
     pub random: fn() -> u128,
+    /// How long a read lease lasts, which must be the same at all members. In a simulation, where no message takes less
+    /// than a millisecond, little would fit into the usual lease.
+    pub lease_duration: Duration,
 }
 
 impl Environment {
@@ -28,6 +33,7 @@ impl Environment {
             listener: listener.map_err(|error| Error::Fatal(format!("peer listener: {error}")))?,
             disk: Arc::new(SystemDisk),
             random: rand::random,
+            lease_duration: LEASE_DURATION,
         })
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
@@ -66,6 +67,15 @@ impl LogStore {
             read_state: Arc::new(read_state),
             purge_guard: None,
         }
+    }
+
+    /// Uses read leases of another duration than the default.
+    pub(crate) fn with_lease_duration(self, duration: Duration) -> Self {
+        let mut leases = self.read_state.leases();
+        leases.set_duration(duration);
+        leases.hold_vote(tokio::time::Instant::now());
+        drop(leases);
+        self
     }
 
     /// Limits purges on disk to the entries that this registry has applied and a snapshot file includes.
@@ -387,7 +397,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// Waits for the disk. Otherwise, a snapshot that follows could survive a crash beside the entries that it has
     /// replaced, and the next start would take its membership from them.
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        observer::report(|| Observation::Truncated);
+        observer::report(|| Observation::Truncated(log_id));
         let (sender, synced) = oneshot::channel();
         // The WAL writes in order, so an empty append is durable after the truncation.
         self.remove_from(log_id.index)
@@ -402,7 +412,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// later writes are held back from the disk, and count as not durable, until the registry and a snapshot file
     /// include the entries.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        observer::report(|| Observation::Purged);
+        observer::report(|| Observation::Purged(log_id));
         let index = log_id.index;
         let purge_guard = self.purge_guard.clone();
         let held = purge_guard

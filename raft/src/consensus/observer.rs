@@ -2,10 +2,11 @@
 //! faults at these steps. The program sets no observer.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use raftlookupd_storage::registry::values::MemberId;
 
-use crate::types::{Entry, LogId, Vote};
+use crate::types::{Entry, LeaderId, LogId, Vote};
 
 static OBSERVER: OnceLock<fn(Observation<'_>)> = OnceLock::new();
 
@@ -16,6 +17,8 @@ pub enum Observation<'a> {
     Started {
         /// The member's node id.
         id: MemberId,
+        /// The instance of its data path.
+        instance: u128,
         /// The stored vote.
         vote: Vote,
         /// The end of the stored log.
@@ -27,6 +30,8 @@ pub enum Observation<'a> {
     },
     /// The member has stored this vote, and acts on it from now on.
     VoteStored(Vote),
+    /// The member grants its vote to a candidate whose log ends with this entry.
+    VoteGranted(Option<LogId>),
     /// The member appends an entry to its log. The entry is not durable yet.
     Appended {
         /// The end of the log before that.
@@ -34,10 +39,10 @@ pub enum Observation<'a> {
         /// The entry.
         entry: &'a Entry,
     },
-    /// The member begins to remove the end of its log.
-    Truncated,
-    /// The member begins to remove the beginning of its log.
-    Purged,
+    /// The member begins to remove the end of its log, from this entry on.
+    Truncated(LogId),
+    /// The member begins to remove the beginning of its log, up to and including this entry.
+    Purged(LogId),
     /// The member sends entries, a heartbeat or a chunk of a snapshot.
     Sent {
         /// The vote in the message.
@@ -60,6 +65,19 @@ pub enum Observation<'a> {
     },
     /// The leader steps down because an operator has requested a transfer, or the leader's removal.
     SteppedDownOnRequest,
+    /// The member confirms, for a read, that it still has its vote for this leader. It may be the leader itself.
+    LeaderConfirmed(LeaderId),
+    /// A ReadIndex round of this member has succeeded.
+    ReadIndexObtained {
+        /// The leader that has provided the index.
+        leader: LeaderId,
+        /// The read index.
+        index: u64,
+        /// How long the round has taken.
+        duration: Duration,
+        /// Whether the index comes with a read lease.
+        has_lease: bool,
+    },
 }
 
 /// From now on, calls `observer` for each step of each member in this process. Only the first call has an effect.
@@ -72,4 +90,12 @@ pub(crate) fn report<'a>(observation: impl FnOnce() -> Observation<'a>) {
     if let Some(observer) = OBSERVER.get() {
         observer(observation());
     }
+}
+
+/// Reports that this member confirms a leader, if it does. Returns `is_confirmed`.
+pub(crate) fn report_confirmation(leader: LeaderId, is_confirmed: bool) -> bool {
+    if is_confirmed {
+        report(|| Observation::LeaderConfirmed(leader));
+    }
+    is_confirmed
 }

@@ -7,9 +7,9 @@
 //!
 //! | member | rule |
 //! |---|---|
-//! | each member of the quorum that confirms the round | *holds its vote* for [`LEASE_GUARD_DURATION`]. So does a process that starts, because its predecessor may have held the vote |
+//! | each member of the quorum that confirms the round | *holds its vote* for the [guard duration](ReadLeases::guard_duration). So does a process that starts, because its predecessor may have held the vote |
 //! | the leader | *grants* a lease only if the read index is the end of its log, because a later entry may already be visible. So no grant prolongs the wait of an entry, either |
-//! | the leader | neither applies a later entry nor announces its commit until the holder has acknowledged a later entry, or [`LEASE_GUARD_DURATION`] has passed |
+//! | the leader | neither applies a later entry nor announces its commit until the holder has acknowledged a later entry, or the guard duration has passed |
 //! | the holder, which may be the leader | reads without a round for [`LEASE_DURATION`], counted from before its request, while it has applied the read index and has no later entry |
 //!
 //! Each member measures durations on its own monotonic clock, and the clock rates may differ by a fifth. If a clock
@@ -24,14 +24,13 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 /// Long enough for many round trips in a data centre, and short enough for a write to wait for a holder that has died.
-const LEASE_DURATION: Duration = Duration::from_millis(5);
-
-/// How long the other members respect a lease. It is longer than the lease, because their clocks may be faster.
-const LEASE_GUARD_DURATION: Duration = Duration::from_millis(7);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(5);
 
 /// The lease that a member holds, the leases that it has granted, and the hold on its vote.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReadLeases {
+    /// It must be the same at all members. Only a simulation changes it.
+    duration: Duration,
     /// The index of the last entry in this member's log.
     last_index: u64,
     vote_held_until: Option<Instant>,
@@ -48,7 +47,28 @@ struct Lease {
     since: Instant,
 }
 
+impl Default for ReadLeases {
+    fn default() -> Self {
+        ReadLeases {
+            duration: LEASE_DURATION,
+            last_index: 0,
+            vote_held_until: None,
+            own_lease: None,
+            granted: BTreeMap::new(),
+        }
+    }
+}
+
 impl ReadLeases {
+    pub(crate) fn set_duration(&mut self, duration: Duration) {
+        self.duration = duration;
+    }
+
+    /// How long the other members respect a lease. It is longer than the lease, because their clocks may be faster.
+    fn guard_duration(&self) -> Duration {
+        self.duration * 7 / 5
+    }
+
     /// Records the new end of the log. Must precede its acknowledgement and its commit.
     pub(crate) fn set_last_index(&mut self, last_index: u64) {
         self.last_index = last_index;
@@ -56,7 +76,7 @@ impl ReadLeases {
 
     /// Keeps this member's vote from changing while a lease may depend on it.
     pub(crate) fn hold_vote(&mut self, now: Instant) {
-        self.vote_held_until = Some(now + LEASE_GUARD_DURATION);
+        self.vote_held_until = Some(now + self.guard_duration());
     }
 
     /// Until when the vote must not change; `None` if it may.
@@ -68,8 +88,8 @@ impl ReadLeases {
     pub(crate) fn grant(&mut self, holder: MemberId, index: u64, now: Instant) -> bool {
         let is_log_idle = self.last_index <= index;
         if is_log_idle {
-            self.granted
-                .retain(|_, old| now < old.since + LEASE_GUARD_DURATION);
+            let guard = self.guard_duration();
+            self.granted.retain(|_, old| now < old.since + guard);
             self.granted.insert(holder, Lease { index, since: now });
         }
         is_log_idle
@@ -86,7 +106,7 @@ impl ReadLeases {
     pub(crate) fn entry_blocked_until(&self, index: u64, now: Instant) -> Option<Instant> {
         let earlier = self.granted.values().filter(|lease| lease.index < index);
         let until = earlier
-            .map(|lease| lease.since + LEASE_GUARD_DURATION)
+            .map(|lease| lease.since + self.guard_duration())
             .max();
         until.filter(|until| now < *until)
     }
@@ -114,7 +134,7 @@ impl ReadLeases {
     /// Whether a read needs no round.
     pub(crate) fn covers_read(&self, applied: u64, now: Instant) -> bool {
         self.own_lease.is_some_and(|lease| {
-            now < lease.since + LEASE_DURATION && (self.last_index..=applied).contains(&lease.index)
+            now < lease.since + self.duration && (self.last_index..=applied).contains(&lease.index)
         })
     }
 }
@@ -469,7 +489,7 @@ mod tests {
         leases.set_last_index(8);
         assert!(!leases.grant(2, 7, start + LEASE_DURATION));
         assert_eq!(leases.entry_blocked_until(7, start), None);
-        let end = start + LEASE_GUARD_DURATION;
+        let end = start + Duration::from_millis(7);
         assert_eq!(leases.entry_blocked_until(8, start), Some(end));
         assert_eq!(leases.entry_blocked_until(8, end), None);
         assert!(!leases.record_ack(2, 8) && !leases.record_ack(3, 9));

@@ -188,6 +188,11 @@ impl NodeHandle {
         self.node.barrier.wait(timeout).await
     }
 
+    /// Whether a [`barrier`](Self::barrier) would succeed now without a round, under a read lease.
+    pub fn has_read_lease(&self) -> bool {
+        self.node.read_index_source.has_lease()
+    }
+
     /// Runs a query on this member's registry. The query must be short: it blocks the state
     /// machine, and with it all other readers.
     pub fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {

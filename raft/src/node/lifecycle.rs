@@ -103,10 +103,12 @@ impl Node {
             self.log_store.clone(),
             self.state.clone(),
         );
+        let instance = self.hello.instance;
         let recorded = self.raft.with_raft_state(move |state| {
             let membership = *state.membership_state.effective().log_id();
             observer::report(|| Observation::Started {
                 id,
+                instance,
                 vote: *state.vote_ref(),
                 last_entry: log.last_readable_log_id(),
                 applied: registry.applied_log_id(),

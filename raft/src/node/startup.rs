@@ -6,6 +6,7 @@ pub(super) mod rollback;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
 use tokio_util::sync::CancellationToken;
@@ -48,6 +49,7 @@ pub(super) struct OpenedMember {
     pub(super) is_listening: bool,
     /// Whether the start has waited in vain for the handshake of a peer.
     pub(super) has_silent_peers: bool,
+    lease_duration: Duration,
     identity_file: IdentityFile,
     pub(super) identity: Identity,
     pub(super) store: Store,
@@ -153,6 +155,7 @@ impl OpenedMember {
             config,
             is_listening: environment.listener.is_some(),
             has_silent_peers: false,
+            lease_duration: environment.lease_duration,
             identity_file,
             identity,
             store,

@@ -4,6 +4,7 @@
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
+use crate::consensus::observer;
 use crate::consensus::replication::ReadSignals;
 use crate::peer::message::{LeaseResponse, ReadIndexResponse};
 use crate::read::barrier::{Barrier, LEADER_ROUND_TRIPS, ReadIndexSource};
@@ -46,7 +47,8 @@ impl ReadIndexServer<'_> {
                 .is_ok();
         // The barrier also succeeds if this member has been deposed, and follows the next leader. That says nothing about
         // the index above. Votes only rise, so a member that still has this one has had it throughout the round.
-        (is_confirmed && source.has_voted_for(leader)).then(|| ReadIndexResponse {
+        let still_leads = is_confirmed && source.has_voted_for(leader);
+        observer::report_confirmation(leader, still_leads).then(|| ReadIndexResponse {
             index,
             time: self.clock.now(),
         })

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 
 use openraft::EntryPayload;
 use raftlookupd_raft::observer::Observation;
-use raftlookupd_raft::types::Vote;
 
-use super::context::{FOREVER, HostId, SECOND, between, choose, now, one_in, shuffled};
+use super::context::{FOREVER, HostId, SECOND, Time, between, choose, now, one_in, shuffled};
 use super::disk::Space;
 use super::faults::LinkFault;
 use super::file_system::FileSystem;
@@ -27,10 +26,11 @@ pub enum Event {
     SnapshotInstalled,
     LeadershipBegins,
     LeadershipEnds,
+    StepDown,
 }
 
 /// A membership change has several entries, and many variants.
-const EVENTS: [Event; 11] = [
+const EVENTS: [Event; 12] = [
     Event::MembershipEntry,
     Event::MembershipEntry,
     Event::MembershipEntry,
@@ -42,23 +42,29 @@ const EVENTS: [Event; 11] = [
     Event::LeadershipBegins,
     Event::LeadershipBegins,
     Event::LeadershipEnds,
+    Event::StepDown,
 ];
 
-/// What happens to the member that takes the step.
+/// What happens to the victim.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Strike {
     DiskHangs,
     CutOff,
+    /// It is cut off together with others.
+    Partition,
+    Crash,
     Pause,
     PowerFails,
     /// The disk hangs, and the machine is reset when it is repaired.
     PowerFailsAfterHang,
 }
 
-const STRIKES: [Strike; 6] = [
+const STRIKES: [Strike; 8] = [
     Strike::DiskHangs,
     Strike::DiskHangs,
     Strike::CutOff,
+    Strike::Partition,
+    Strike::Crash,
     Strike::Pause,
     Strike::PowerFails,
     Strike::PowerFailsAfterHang,
@@ -72,13 +78,24 @@ pub struct AimedFault {
     /// The number of such steps that pass first.
     skipped: u64,
     strike: Strike,
+    /// The time between the step and the fault.
+    delay: Time,
+    /// Whether the victim is another voter, and not the member that takes the step.
+    hits_other: bool,
+}
+
+/// A fault whose step has been taken.
+pub struct DelayedStrike {
+    victim: HostId,
+    due_at: Time,
+    strike: Strike,
 }
 
 #[derive(Default)]
 pub struct Aim {
     pub armed: Vec<AimedFault>,
     /// The faults that have struck in the running tick.
-    struck: Vec<Strike>,
+    struck: Vec<AimedFault>,
 }
 
 impl Event {
@@ -91,10 +108,11 @@ impl Event {
             (Event::VoteStored, Observation::VoteStored(vote)) => {
                 vote.leader_id != member.vote.leader_id
             }
-            (Event::LeadershipBegins, Observation::VoteStored(vote)) => leads(member, vote),
-            (Event::LeadershipEnds, Observation::VoteStored(_)) => leads(member, member.vote),
-            (Event::Truncation, Observation::Truncated)
-            | (Event::Purge, Observation::Purged)
+            (Event::LeadershipBegins, Observation::VoteStored(vote)) => member.leads_with(vote),
+            (Event::LeadershipEnds, Observation::VoteStored(_)) => member.leads_with(member.vote),
+            (Event::Truncation, Observation::Truncated(_))
+            | (Event::Purge, Observation::Purged(_))
+            | (Event::StepDown, Observation::SteppedDownOnRequest)
             | (Event::SnapshotReceived, Observation::SnapshotReceived)
             | (Event::SnapshotInstalled, Observation::SnapshotInstalled) => true,
             _ => false,
@@ -105,6 +123,7 @@ impl Event {
     fn causes(self) -> &'static [Step] {
         match self {
             Event::MembershipEntry => &[Step::Add, Step::Remove, Step::Replace],
+            Event::StepDown => &[Step::Transfer, Step::Transfer, Step::Remove],
             Event::VoteStored
             | Event::Truncation
             | Event::LeadershipBegins
@@ -123,10 +142,6 @@ impl Event {
     }
 }
 
-fn leads(member: Member, vote: Vote) -> bool {
-    vote.committed && vote.leader_id.node_id == member.id
-}
-
 fn count_armed() -> usize {
     observer::with(|observer| observer.aim.armed.len())
 }
@@ -141,7 +156,7 @@ impl Aim {
     ) {
         self.armed.retain_mut(|fault| {
             if !fault.event.matches(member, observation)
-                || fault.is_for_leader && !leads(member, member.vote)
+                || fault.is_for_leader && !member.leads_with(member.vote)
             {
                 return true;
             }
@@ -149,44 +164,65 @@ impl Aim {
                 fault.skipped -= 1;
                 return true;
             }
-            tracing::info!(
-                "{:?} strikes host {host} at {:?}",
-                fault.strike,
-                fault.event
-            );
+            tracing::info!("host {host} triggers {fault:?}");
             // Otherwise, the member completes what it can do without waiting, and its messages are sent.
-            if fault.strike == Strike::PowerFails && one_in(2) {
+            let is_immediate = fault.delay == 0 && !fault.hits_other;
+            if fault.strike == Strike::PowerFails && is_immediate && one_in(2) {
                 file_system.cut_power();
             }
-            self.struck.push(fault.strike);
+            self.struck.push(*fault);
             false
         });
     }
 }
 
 impl World {
-    /// Carries out the faults that have struck a host in its last tick. Its disk has not written that step yet.
+    /// Carries out the faults that are due after a host's tick. Without a delay, its disk has not written the step yet.
     pub fn complete_strikes(&mut self, host: HostId) {
-        for strike in observer::with(|observer| std::mem::take(&mut observer.aim.struck)) {
-            match strike {
-                Strike::DiskHangs | Strike::PowerFailsAfterHang => self.slow_disk(host, FOREVER),
-                Strike::CutOff => self.cut_off(host),
-                Strike::Pause => self.pause(host),
-                Strike::PowerFails => self.cut_power(host),
-            }
-            self.hosts[host].is_reset_at_repair |= strike == Strike::PowerFailsAfterHang;
-            let duration = choose(&[
-                between(1..=SECOND),
-                between(SECOND..=15 * SECOND),
-                FOREVER,
-                FOREVER,
-            ]);
-            self.hosts[host].repair_at = Some(now() + duration);
+        for fault in observer::with(|observer| std::mem::take(&mut observer.aim.struck)) {
+            let mut others = shuffled(self.voters.clone()).into_iter();
+            let other = others.find(|other| fault.hits_other && *other != host);
+            self.delayed_strikes.push(DelayedStrike {
+                victim: other.unwrap_or(host),
+                due_at: now() + fault.delay,
+                strike: fault.strike,
+            });
+        }
+        while let Some(due) = self
+            .delayed_strikes
+            .iter()
+            .position(|it| it.due_at <= now())
+        {
+            let DelayedStrike { victim, strike, .. } = self.delayed_strikes.remove(due);
+            self.strike(victim, strike);
+        }
+    }
+
+    fn strike(&mut self, host: HostId, strike: Strike) {
+        let mut victims = vec![host];
+        match strike {
+            Strike::DiskHangs | Strike::PowerFailsAfterHang => self.slow_disk(host, FOREVER),
+            Strike::CutOff => self.cut_off(host),
+            Strike::Partition => victims = self.partition(host),
+            Strike::Crash => self.crash(host),
+            Strike::Pause => self.pause(host),
+            Strike::PowerFails => self.cut_power(host),
+        }
+        self.hosts[host].is_reset_at_repair |= strike == Strike::PowerFailsAfterHang;
+        let duration = choose(&[
+            between(1..=SECOND),
+            between(SECOND..=15 * SECOND),
+            FOREVER,
+            FOREVER,
+        ]);
+        for victim in victims {
+            self.hosts[victim].repair_at = Some(now() + duration);
         }
     }
 
     /// Withdraws the faults that have not struck yet.
     pub fn disarm(&mut self) -> Vec<AimedFault> {
+        self.delayed_strikes.clear();
         observer::with(|observer| std::mem::take(&mut observer.aim.armed))
     }
 
@@ -205,6 +241,13 @@ impl World {
             skipped: choose(&[0, between(0..=2)])
                 + u64::from(event == Event::MembershipEntry && one_in(2)),
             strike: choose(&STRIKES),
+            delay: choose(&[
+                0,
+                0,
+                between(1..=2 * self.settings.max_delay + self.settings.max_sync_time),
+            ]),
+            // A leader that steps down has done its part.
+            hits_other: one_in(8) != (event == Event::StepDown),
         };
         let aimed: Vec<AimedFault> = events.iter().copied().map(aim).collect();
         tracing::info!("{aimed:?}");
@@ -220,7 +263,7 @@ impl World {
             // What follows a step at once, and what follows its timeout of ten seconds, deserve equal attention.
             let (soon, late) = (between(0..=3 * SECOND), between(10 * SECOND..=13 * SECOND));
             self.run_for(choose(&[0, soon, late, late]));
-            // The operator does not wait for the repair.
+            // The operator does not wait for the repair, and asks another member.
             if one_in(2) {
                 let leader = self.leader().map_or(self.any_voter(), |(leader, _)| leader);
                 if !self.repeat_request(leader) {

@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use raftlookupd_raft::{Error, NodeHandle};
 use raftlookupd_storage::event::Event;
 
-use super::context::now;
+use super::context::{now, running_host};
+use super::observer;
 use creates::Creates;
 use cycles::Cycles;
 
@@ -84,6 +85,22 @@ impl Clients {
         outcome == Outcome::Acknowledged
     }
 
+    /// Deletes a channel that has never existed, which the registry refuses however often the batch is sent.
+    pub async fn write_in_vain(self, node: NodeHandle) {
+        let channel = format!("none{}", self.0.lock().next_moment());
+        let topic = "none".into();
+        let outcome = write(
+            &node,
+            Event::DeleteChannel { topic, channel },
+            CYCLE_TIMEOUT,
+        )
+        .await;
+        assert!(
+            outcome != Outcome::Acknowledged,
+            "a write that the registry refuses was acknowledged"
+        );
+    }
+
     /// Whether a cycle is ready for its next write.
     pub fn is_cycle_ready(&self) -> bool {
         self.0.lock().cycles.ready().is_some()
@@ -101,9 +118,12 @@ impl Clients {
     /// Returns whether the read was confirmed.
     pub async fn read(self, node: NodeHandle, timeout: Duration) -> bool {
         let (began, began_at) = (self.0.lock().next_moment(), now());
+        let required = observer::with(|observer| observer.invariants.reads.highest_applied());
         if node.barrier(timeout).await.is_err() {
             return false;
         }
+        let host = running_host().unwrap();
+        observer::check(|invariants| invariants.reads.check_read(host, required));
         let (mut created, mut cycled) = (Vec::new(), BTreeSet::new());
         node.read(|db| {
             for topic in db.topics() {

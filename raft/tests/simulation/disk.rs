@@ -4,8 +4,9 @@
 //! they never run at the same time: between its turns, the disk thread is blocked in a placeholder job or in a slow
 //! sync. The placeholder also keeps tokio from advancing the paused clock by itself.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +16,13 @@ use raftlookupd_storage::fs::durable::FileSystemSpace;
 use raftlookupd_storage::wal::{Disk, JoinWorker, SyncClock, SyncWorker};
 use tokio::runtime::Handle;
 
-use super::context::{Time, now};
+use super::context::{Time, now, one_in};
 use super::file_system::FileSystem;
 
 thread_local! {
     static IS_DISK_THREAD: Cell<bool> = const { Cell::new(false) };
+    /// The disk of the member whose tasks are running on this thread.
+    static CURRENT: RefCell<Option<Arc<SimulatedDisk>>> = const { RefCell::new(None) };
 }
 
 /// The free space of a disk, as the default limit of a member classifies it.
@@ -51,6 +54,8 @@ struct State {
     latency: Time,
     /// Since when the disk thread has been in a slow sync.
     sync_started_at: Option<Time>,
+    /// Whether the process has crashed before that sync could complete.
+    is_sync_aborted: bool,
     is_turn_of_disk_thread: bool,
     space: Space,
 }
@@ -69,6 +74,11 @@ impl SimulatedDisk {
         disk.queue_placeholder(runtime);
         disk.wait_for_turn(false);
         disk
+    }
+
+    /// Whether the disk thread is waiting for a slow sync.
+    pub fn is_in_sync(&self) -> bool {
+        self.state.lock().sync_started_at.is_some()
     }
 
     /// Runs the work that is due. Returns whether the disk thread has run.
@@ -96,12 +106,36 @@ impl SimulatedDisk {
         has_work
     }
 
-    /// Ends a crashed process's use of the disk. Work that the disk thread has been given still completes, which has
-    /// no effect if the power has failed. All other changes of the log are lost.
+    /// Attributes the following syncs of this thread to the tasks of a member.
+    pub fn set_current(disk: Option<Arc<SimulatedDisk>>) {
+        CURRENT.set(disk);
+    }
+
+    /// Runs the log's next job while a task waits for a sync of another file. The real log has a thread of its own, so it
+    /// does not wait for a snapshot, for example. Without this, it would only ever run afterwards.
+    pub fn let_log_overtake() {
+        // The job's own syncs must not come back here.
+        let Some(disk) = CURRENT.take() else {
+            return;
+        };
+        if disk.state.lock().latency == 0
+            && let Some(mut worker) = disk.worker.try_lock()
+            && let Some(worker) = worker.as_mut()
+            && let Some(job) = worker.take_job()
+        {
+            worker.run(job);
+        }
+        CURRENT.set(Some(disk));
+    }
+
+    /// Ends a crashed process's use of the disk. A running sync is usually aborted, which leaves its bytes in the page
+    /// cache. Other work that the disk thread has been given still completes, which has no effect if the power has failed.
+    /// All other changes of the log are lost.
     pub fn detach(self: &Arc<Self>, runtime: &Handle) {
         let is_in_sync = {
             let mut state = self.state.lock();
             state.latency = 0;
+            state.is_sync_aborted = state.sync_started_at.is_some() && !one_in(4);
             state.sync_started_at.is_some()
         };
         if is_in_sync {
@@ -175,7 +209,12 @@ impl SyncClock for SimulatedDisk {
             state.sync_started_at = Some(state.now);
             drop(state);
             self.end_turn();
-            self.state.lock().sync_started_at = None;
+            let mut state = self.state.lock();
+            state.sync_started_at = None;
+            if std::mem::take(&mut state.is_sync_aborted) {
+                // Unlike a panic, this is not reported as a failure.
+                resume_unwind(Box::new("the process has crashed"));
+            }
         }
     }
 }

@@ -53,6 +53,14 @@ impl Entries {
         committed.is_some_and(|(committed, _)| *committed == entry)
     }
 
+    /// Whether this entry is committed, even if no member has relied on that yet.
+    pub fn is_decided(&self, entry: LogId) -> bool {
+        match self.committed.get(entry.index as usize) {
+            Some((committed, _)) => *committed == entry,
+            None => self.find_committer(entry).is_some(),
+        }
+    }
+
     /// Whether the log that ends with `last` contains this entry.
     pub fn contains(&self, mut last: Option<LogId>, entry: LogId) -> bool {
         while let Some(later) = last.filter(|last| last.index > entry.index) {
@@ -82,8 +90,7 @@ impl Entries {
             .get_joint_config()
             .iter()
             .rev();
-        let is_majority =
-            |voters: &BTreeSet<MemberId>| 2 * (voters & &holders).len() > voters.len();
+        let is_majority = |voters| has_majority(voters, &holders);
         // Once a joint configuration is committed, the leader may have gone on to the new voters alone.
         sets.next().is_some_and(is_majority)
             && (self.is_committed(membership) || sets.all(is_majority))
@@ -96,4 +103,8 @@ impl Entries {
         entries.reverse();
         entries
     }
+}
+
+pub fn has_majority(voters: &BTreeSet<MemberId>, members: &BTreeSet<MemberId>) -> bool {
+    2 * voters.intersection(members).count() > voters.len()
 }

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use raftlookupd_test_kit::copy::copy_dir;
 
-use super::context::{HostId, SECOND, Time, name, now};
+use super::context::{HostId, SECOND, Time, name, now, one_in};
 use super::disk::Space;
 use super::network::{HOSTS, Link};
 use super::observer;
+use super::process::Process;
 use super::world::World;
 
 impl World {
@@ -16,6 +17,17 @@ impl World {
         tracing::info!("crash {}", name(host));
         self.hosts[host].is_down |= self.hosts[host].process.is_some();
         self.stop(host);
+    }
+
+    /// Crashes a member between a write and its sync, if it writes soon. Only the page cache has those bytes then.
+    pub fn crash_during_sync(&mut self, host: HostId) {
+        self.hosts[host].disk_latency = self.hosts[host].disk_latency.max(1);
+        let deadline = now() + SECOND / 2;
+        let is_waiting = |process: &Process| !process.is_in_sync() && now() < deadline;
+        while self.hosts[host].process.as_ref().is_some_and(is_waiting) {
+            self.tick();
+        }
+        self.crash(host);
     }
 
     /// Unlike a crash, this loses what the host has not synced, and closes no connection.
@@ -97,6 +109,21 @@ impl World {
         }
     }
 
+    /// Cuts off a host together with some others, which are often no voters. Returns that group.
+    pub fn partition(&mut self, host: HostId) -> Vec<HostId> {
+        let joins = |other: &HostId| {
+            let odds = if self.voters.contains(other) { 3 } else { 2 };
+            *other == host || self.hosts[*other].is_in_use() && one_in(odds)
+        };
+        let (group, others): (Vec<HostId>, Vec<HostId>) = (0..HOSTS).partition(joins);
+        for inside in &group {
+            for outside in &others {
+                self.break_link_both_ways(*inside, *outside, LinkFault::Cut);
+            }
+        }
+        group
+    }
+
     /// Ends all faults of a host and of its links.
     pub fn repair(&mut self, id: HostId) {
         tracing::info!("repair {}", name(id));
@@ -153,6 +180,7 @@ impl World {
     fn start_on_new_disk(&mut self, host: HostId) {
         self.hosts[host].file_system.replace_disk();
         self.hosts[host].is_replaced = false;
+        self.hosts[host].list = None;
         observer::with(|observer| observer.invariants.members.remove(&host));
         self.start(host);
     }

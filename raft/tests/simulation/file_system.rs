@@ -19,13 +19,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::types::LogId;
+use raftlookupd_storage::encoding::encode;
 use raftlookupd_storage::fs::sync::observe_syncs;
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::context::{between, choose, one_in};
+use super::disk::SimulatedDisk;
 
 /// A file is read up to the first chunk that is all zeros: the rest is the preallocated space of the log.
 const CHUNK_BYTES: usize = 16 << 10;
+
+/// The byte with which the record of a purge begins.
+const PURGE_RECORD_KIND: u8 = 4;
 
 thread_local! {
     /// The file system of the member that is running on this thread.
@@ -44,6 +49,12 @@ struct State {
     awaited_entries: Vec<(LogId, MemberId, Vec<u8>)>,
     /// The entries that have ever been durable here, also on an earlier disk.
     durable_entries: BTreeSet<(LogId, MemberId)>,
+    /// Those that have been durable on this disk.
+    entries_of_this_disk: BTreeSet<(LogId, MemberId)>,
+    /// The index and the record of a purge that no durable snapshot covers yet.
+    uncovered_purge: Option<(u64, Vec<u8>)>,
+    /// Whether a segment has had such a record.
+    has_purged_early: bool,
     /// Whether the log was truncated after the last sync of a segment.
     awaits_truncation: bool,
     /// The number of syncs that still complete before the power fails.
@@ -61,6 +72,8 @@ struct Image {
     directories: BTreeMap<Inode, BTreeMap<OsString, Entry>>,
     /// The files that are segments of the log.
     segments: BTreeSet<Inode>,
+    /// Where each file was when it was read.
+    paths: BTreeMap<Inode, PathBuf>,
 }
 
 #[derive(Clone, Copy)]
@@ -78,7 +91,10 @@ struct Contents {
 
 impl FileSystem {
     pub fn new(root: PathBuf) -> FileSystem {
-        observe_syncs(|file| CURRENT.with_borrow(|it| it.iter().for_each(|it| it.on_sync(file))));
+        observe_syncs(|file| {
+            SimulatedDisk::let_log_overtake();
+            CURRENT.with_borrow(|it| it.iter().for_each(|it| it.on_sync(file)));
+        });
         let mut state = State {
             root,
             ..State::default()
@@ -89,7 +105,9 @@ impl FileSystem {
 
     /// Takes over whatever the directory contains now, as the contents of a new disk.
     pub fn replace_disk(&self) {
-        self.0.lock().reload();
+        let state = &mut *self.0.lock();
+        state.reload();
+        state.entries_of_this_disk.clear();
     }
 
     /// Looks for the bytes of an entry in the log's next syncs.
@@ -104,8 +122,50 @@ impl FileSystem {
         holders.map(|(_, member)| *member).collect()
     }
 
-    pub fn await_truncation(&self) {
-        self.0.lock().awaits_truncation = true;
+    /// The awaited entries that have ever been durable here under this id, in order.
+    pub fn entries_of(&self, member: MemberId) -> Vec<LogId> {
+        entries_of(&self.0.lock().durable_entries, member)
+    }
+
+    /// The same since the disk was last replaced.
+    pub fn entries_on_this_disk(&self, member: MemberId) -> Vec<LogId> {
+        entries_of(&self.0.lock().entries_of_this_disk, member)
+    }
+
+    /// Ends all waits of a process that has ended. Returns the entries that neither a synced segment nor a snapshot has.
+    pub fn take_unsynced_entries(&self) -> Vec<LogId> {
+        let state = &mut *self.0.lock();
+        let snapshot = state.newest_synced_snapshot();
+        (state.uncovered_purge, state.awaits_truncation) = (None, false);
+        let entries = state.awaited_entries.drain(..).map(|(entry, _, _)| entry);
+        entries
+            .filter(|entry| Some(entry.index) > snapshot)
+            .collect()
+    }
+
+    /// Looks for a truncation from this index on in the log's next syncs.
+    pub fn await_truncation(&self, from: u64) {
+        let state = &mut *self.0.lock();
+        state.awaits_truncation = true;
+        state
+            .awaited_entries
+            .retain(|(entry, _, _)| entry.index < from);
+    }
+
+    /// Watches the log for the record of this purge, until a snapshot that has this entry is durable.
+    pub fn await_snapshot(&self, purged: LogId) {
+        let point = encode("a purge point", &purged).unwrap();
+        let record = [
+            &[PURGE_RECORD_KIND][..],
+            &purged.index.to_be_bytes(),
+            &point,
+        ]
+        .concat();
+        self.0.lock().uncovered_purge = Some((purged.index, record));
+    }
+
+    pub fn has_purged_early(&self) -> bool {
+        self.0.lock().has_purged_early
     }
 
     pub fn awaits_truncation(&self) -> bool {
@@ -169,6 +229,7 @@ impl FileSystem {
         }
         if state.at_power_failure.is_none() {
             state.syncs_left = state.syncs_left.map(|left| left - 1);
+            state.check_uncovered_purge();
             state.record_synced(Some(file.metadata().unwrap().ino()));
         }
     }
@@ -180,12 +241,46 @@ impl State {
         fs::create_dir_all(&self.root).unwrap();
         (self.synced, self.syncs_left, self.at_power_failure) = Default::default();
         self.record_synced(None);
-        (self.awaited_entries, self.awaits_truncation) = Default::default();
+        (
+            self.awaited_entries,
+            self.awaits_truncation,
+            self.uncovered_purge,
+        ) = Default::default();
+    }
+
+    fn newest_synced_snapshot(&self) -> Option<u64> {
+        let names = self.synced.directories.values().flat_map(BTreeMap::keys);
+        let index = |name: &OsString| name.to_str()?.strip_suffix(".snapshot")?.parse().ok();
+        names.filter_map(index).max()
+    }
+
+    /// A record that is only written may reach the disk at any time.
+    fn check_uncovered_purge(&mut self) {
+        let Some((index, record)) = self.uncovered_purge.take() else {
+            return;
+        };
+        if self.newest_synced_snapshot() < Some(index) {
+            let written = Image::read(&self.root, None);
+            let has_record = |segment| contains(&written.files[segment].bytes, &record);
+            self.has_purged_early |= written.segments.iter().any(has_record);
+            self.uncovered_purge = Some((index, record));
+        }
     }
 
     /// Records a sync of one inode, or of all.
     fn record_synced(&mut self, only: Option<Inode>) {
-        let image = Image::read(&self.root, only);
+        // Nearly all syncs are of the same few files, so their paths are remembered.
+        let is_still_there =
+            |inode, path: &Path| fs::metadata(path).is_ok_and(|it| it.ino() == inode);
+        let image = match only.and_then(|inode| self.synced.paths.get_key_value(&inode)) {
+            Some((inode, path)) if is_still_there(*inode, path) => {
+                let mut image = Image::default();
+                image.add_file(*inode, path.clone());
+                image
+            }
+            _ => Image::read(&self.root, only),
+        };
+        self.synced.paths.extend(image.paths);
         self.synced.directories.extend(image.directories);
         for (inode, contents) in image.files {
             if image.segments.contains(&inode) && self.has_synced_name(inode) {
@@ -209,9 +304,11 @@ impl State {
         let unchanged = chunks.take_while(|(old, new)| old == new).count();
         let changed = &contents.bytes[256 * unchanged.saturating_sub(1)..];
         self.awaited_entries.retain(|(entry, member, bytes)| {
-            let is_durable = changed.windows(bytes.len()).any(|found| found == bytes);
-            self.durable_entries
-                .extend(is_durable.then_some((*entry, *member)));
+            let is_durable = contains(changed, bytes);
+            if is_durable {
+                self.durable_entries.insert((*entry, *member));
+                self.entries_of_this_disk.insert((*entry, *member));
+            }
             !is_durable
         });
     }
@@ -223,6 +320,14 @@ impl State {
 }
 
 impl Image {
+    fn add_file(&mut self, inode: Inode, path: PathBuf) {
+        self.files.insert(inode, read_file(&path));
+        if path.extension() == Some("log".as_ref()) {
+            self.segments.insert(inode);
+        }
+        self.paths.insert(inode, path);
+    }
+
     /// Reads everything below a directory, or only one inode.
     fn read(root: &Path, only: Option<Inode>) -> Image {
         let is_wanted = |inode| only.is_none_or(|only| only == inode);
@@ -236,11 +341,7 @@ impl Image {
                 if is_directory {
                     directories.push((entry.path(), inode));
                 } else if is_wanted(inode) {
-                    let path = entry.path();
-                    image.files.insert(inode, read_file(&path));
-                    image
-                        .segments
-                        .extend((path.extension() == Some("log".as_ref())).then_some(inode));
+                    image.add_file(inode, entry.path());
                 }
                 names.insert(
                     entry.file_name(),
@@ -256,6 +357,15 @@ impl Image {
         }
         image
     }
+}
+
+fn entries_of(entries: &BTreeSet<(LogId, MemberId)>, member: MemberId) -> Vec<LogId> {
+    let held = entries.iter().filter(|(_, holder)| *holder == member);
+    held.map(|(entry, _)| *entry).collect()
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|found| found == part)
 }
 
 fn read_file(path: &Path) -> Contents {

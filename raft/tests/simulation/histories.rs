@@ -11,7 +11,7 @@ use super::disk::Space;
 use super::faults::LinkFault;
 use super::network::HOSTS;
 use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
-use super::world::{CLIENT_TIMEOUT, Host, Settings, World};
+use super::world::{CLIENT_TIMEOUT, Host, LEASE_DURATION, MAX_LEASE_DURATION, Settings, World};
 
 /// A member whose reads have been failing notices a repair with its next probe. That begins 100 ms after the previous
 /// probe, which times out after 750 ms.
@@ -23,6 +23,8 @@ pub enum Step {
     Break(Fault),
     /// Some or all hosts lose power at the same moment, and start again.
     Blackout,
+    /// A group of hosts is cut off from the others for a while.
+    Partition,
     /// All disks fill up for a while.
     FillDisks,
     Transfer,
@@ -31,6 +33,8 @@ pub enum Step {
     /// Another machine gets the name of a voter. The old machine may still return.
     Replace,
     Wipe,
+    /// The data path of a voter is copied, for a later [`Step::Restore`].
+    Copy,
     Restore,
     /// A member catches up, and a second fault strikes as it has done so.
     InterruptRecovery,
@@ -76,10 +80,12 @@ pub const FAULTS: [Fault; 16] = [
     Fault::Links(LinkFault::LossPercent(20)),
 ];
 
-const OPERATIONS: [Step; 14] = [
+const OPERATIONS: [Step; 16] = [
     Step::Blackout,
     Step::Blackout,
     Step::Blackout,
+    Step::Partition,
+    Step::Partition,
     Step::FillDisks,
     Step::Transfer,
     Step::Add,
@@ -98,6 +104,9 @@ pub fn play_random_history() -> World {
     if one_in(8) {
         return play_operator_request();
     }
+    if one_in(7) {
+        return play_growth();
+    }
     if one_in(2) {
         return play_aimed_history();
     }
@@ -108,6 +117,7 @@ pub fn play_random_history() -> World {
     if one_in(12) {
         world.require_election_with_diverged_logs();
     }
+    world.operator.lock().repeats_requests = one_in(2);
     let changes_voters = one_in(4);
     if changes_voters {
         world.change_voters_during_outage();
@@ -127,9 +137,10 @@ pub fn play_random_history() -> World {
 pub fn play_aimed_history() -> World {
     let mut world = World::new(Settings {
         snapshot_count: choose(&[2, 5, 20, 5_000]),
-        ..random_settings(choose(&[3, 3, 3, 4, 5]))
+        ..random_settings(choose(&[1, 2, 3, 3, 3, 3, 3, 4, 5]))
     });
     world.require_recovery(HEALTH_DELAY);
+    world.operator.lock().repeats_requests = !one_in(3);
     let faults = [choose(&FAULTS)];
     for _ in 0..between(2..=5) {
         world.is_idle = one_in(3);
@@ -140,6 +151,39 @@ pub fn play_aimed_history() -> World {
     }
     if one_in(2) {
         world.check_liveness();
+    }
+    world.require_final_health();
+    world
+}
+
+/// Plays a history in which a small cluster grows and shrinks, and its data paths are put back to any earlier time.
+pub fn play_growth() -> World {
+    let mut world = random_cluster(choose(&[1, 1, 2, 3]));
+    let faults = [choose(&FAULTS)];
+    let mut size = world.voters.len();
+    for _ in 0..between(1..=3) {
+        if !one_in(4) {
+            world.take_step(Step::Copy, &faults);
+        }
+        size = choose(&[1, 3, 3, 4].map(|next| if next == size { 3 } else { next }));
+        // A fault may cancel a change, so the size is not always reached.
+        for _ in 0..size.abs_diff(world.voters.len()) {
+            world.require_recovery(HEALTH_DELAY);
+            let is_small = world.voters.len() < size;
+            world.resize(is_small);
+            world.take_step(
+                choose(&[Step::Idle, Step::Partition, Step::Break(faults[0])]),
+                &faults,
+            );
+        }
+        let steps = [
+            Step::Restore,
+            Step::Restore,
+            Step::Restore,
+            Step::Wipe,
+            Step::Blackout,
+        ];
+        world.take_step(choose(&steps), &faults);
     }
     world.require_final_health();
     world
@@ -169,14 +213,29 @@ fn random_cluster(voters: usize) -> World {
 
 pub fn random_settings(voters: usize) -> Settings {
     let read_lease = one_in(3);
+    let lease_duration = choose(&[LEASE_DURATION, 20, MAX_LEASE_DURATION]);
     Settings {
         read_lease,
+        lease_duration: if read_lease {
+            lease_duration
+        } else {
+            LEASE_DURATION
+        },
+        keeps_lists: one_in(2),
         snapshot_count: choose(&[20, 5_000]),
         // A lease must outlast a round trip to be of use.
-        max_delay: if read_lease { 1 } else { choose(&[1, 3, 10]) },
+        max_delay: if read_lease {
+            between(1..=lease_duration / 10 + 1)
+        } else {
+            choose(&[1, 3, 10])
+        },
         max_sync_time: choose(&[0, 3, 15]),
         ..Settings::with_voters(voters)
     }
+}
+
+fn fault_duration() -> Time {
+    choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER])
 }
 
 impl World {
@@ -197,6 +256,17 @@ impl World {
     /// Large clusters are slow to simulate, so a cluster grows by two voters at most.
     pub fn may_grow(&self) -> bool {
         self.voters.len() < self.settings.voters + 2
+    }
+
+    /// Asks a voter to add a host, or to remove a voter even if that costs the failure tolerance.
+    fn resize(&mut self, grows: bool) {
+        let at = self.any_voter();
+        match self.spare_host().filter(|_| grows) {
+            Some(spare) => self.add(at, spare),
+            None if self.voters.len() > 1 => self.request_removal(at, self.any_voter(), true),
+            None => {}
+        }
+        self.run_for(between(0..=300));
     }
 
     fn take_random_steps(&mut self) {
@@ -251,6 +321,15 @@ impl World {
                 self.race_with_clients(victim, |world| world.break_for_a_while(victim, fault));
             }
             (Step::Blackout, _) => self.black_out(),
+            (Step::Partition, _) => {
+                let victim = self.choose_victim();
+                self.race_with_clients(victim, |world| {
+                    let repair_at = Some(now() + fault_duration());
+                    for host in world.partition(victim) {
+                        world.hosts[host].repair_at = repair_at;
+                    }
+                });
+            }
             (Step::FillDisks, _) => {
                 for host in self.voters.clone() {
                     let space = choose(&[Space::AlmostFull, Space::Full]);
@@ -259,10 +338,13 @@ impl World {
             }
             (Step::Transfer, _) => self.transfer_leadership(at, host),
             (Step::Add, Some(spare)) if may_change && self.may_grow() => self.add(at, spare),
-            (Step::Remove, _) if may_change && self.voters.len() > 2 => self.remove(at, host),
+            (Step::Remove, _) if may_change && self.voters.len() > 1 => {
+                self.request_removal(at, host, one_in(4));
+            }
             (Step::Add | Step::Remove, _) => {}
             (Step::Replace, _) => self.replace_machine(),
             (Step::Wipe, _) => self.lose_data(false, faults),
+            (Step::Copy, _) => self.keep_copy(host),
             (Step::Restore, _) => self.lose_data(true, faults),
             (Step::InterruptRecovery, _) => self.interrupt_recovery(faults),
             (Step::Idle, _) => self.is_idle = !self.is_idle,
@@ -288,7 +370,7 @@ impl World {
     }
 
     /// Prefers the leader, whose faults matter most.
-    fn choose_victim(&self) -> HostId {
+    pub fn choose_victim(&self) -> HostId {
         let leader = self.leader().filter(|_| one_in(3));
         leader.map_or_else(|| self.any_voter(), |(leader, _)| leader)
     }
@@ -330,8 +412,8 @@ impl World {
         let (Some((leader, _)), holder) = (self.leader(), self.any_voter()) else {
             return;
         };
-        self.read_burst = (holder, now() + 30);
-        self.run_for(between(1..=10));
+        self.read_burst = (holder, now() + 6 * self.settings.lease_duration);
+        self.run_for(between(1..=2 * self.settings.lease_duration));
         self.write(leader, CLIENT_TIMEOUT);
         self.run_for(between(0..=3));
         self.break_link(leader, holder, LinkFault::Cut);
@@ -401,7 +483,7 @@ impl World {
 
     /// Injects a fault at the moment at which a member has the leader's snapshot or entries, and votes. Another
     /// member may lag.
-    fn strike_when_recovered(&mut self, host: HostId, faults: &[Fault]) {
+    pub fn strike_when_recovered(&mut self, host: HostId, faults: &[Fault]) {
         let Some((leader, status)) = self.leader() else {
             return;
         };
@@ -432,12 +514,12 @@ impl World {
 
     pub fn break_for_a_while(&mut self, host: HostId, fault: Fault) {
         self.inject(host, fault);
-        let duration = choose(&[between(1..=SECOND), between(SECOND..=8 * SECOND), FOREVER]);
-        self.hosts[host].repair_at = Some(now() + duration);
+        self.hosts[host].repair_at = Some(now() + fault_duration());
     }
 
     pub fn inject(&mut self, host: HostId, fault: Fault) {
         match fault {
+            Fault::Crash if one_in(3) => self.crash_during_sync(host),
             Fault::Crash => self.crash(host),
             Fault::PowerFailure if one_in(2) => self.cut_power(host),
             Fault::PowerFailure => self.cut_power_during_sync(host, choose(&[0, between(0..=12)])),
@@ -469,57 +551,9 @@ impl World {
         }
     }
 
-    /// Wipes a data path, or restores it from an older copy, while other faults strike.
-    ///
-    /// The cluster is healthy before and after, so only one data path is lost at a time, and every peer has met the
-    /// member since the copy was taken. Otherwise, acknowledged writes could be lost through no fault of the members.
-    fn lose_data(&mut self, is_restored: bool, faults: &[Fault]) {
-        self.require_recovery(HEALTH_DELAY);
-        if self.voters.len() < 3 {
-            return;
-        }
-        let host = self.choose_victim();
-        if is_restored {
-            self.crash(host);
-            self.take_copy(host);
-            self.repair(host);
-            self.run_for(between(SECOND..=3 * SECOND));
-            self.require_recovery(HEALTH_DELAY);
-        }
-        for _ in 0..between(0..=2) {
-            self.take_step(Step::Break(choose(faults)), faults);
-        }
-        // Hosts that share a hypervisor fail together, before the leader can notice either failure.
-        if !one_in(3) {
-            let leader = self
-                .leader()
-                .map(|(leader, _)| leader)
-                .filter(|_| !one_in(3));
-            let mut others = shuffled(self.voters.clone()).into_iter();
-            let neighbour = others
-                .find(|other| *other != host && Some(*other) != leader)
-                .unwrap();
-            self.break_for_a_while(neighbour, choose(&[Fault::Crash, Fault::Pause]));
-        }
-        if is_restored {
-            self.restore(host);
-        } else {
-            self.wipe(host);
-        }
-        if one_in(3) {
-            self.strike_when_recovered(host, faults);
-        }
-        self.run_for(choose(&[between(1..=100), between(100..=4 * SECOND)]));
-        for _ in 0..between(0..=1) {
-            self.take_step(Step::Break(choose(faults)), faults);
-        }
-        self.require_recovery(HEALTH_DELAY);
-        // If the member has kept its data, it lacks nothing now.
-        self.hosts[host].is_restored = false;
-    }
-
     /// Repairs a majority, and breaks all other members for good.
     pub fn check_liveness(&mut self) {
+        self.operator.lock().repeats_requests = false;
         self.update_voters();
         let majority = self.choose_majority();
         let members: BTreeSet<HostId> = self.possible_voters().flatten().copied().collect();

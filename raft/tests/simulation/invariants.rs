@@ -8,15 +8,21 @@
 //! | **Leader completeness** | A leader has every entry that an earlier leader has committed. |
 //! | **State machine safety** | Only one entry is committed at each index, and all members have the same registry after it. |
 //! | **Commitment** | An entry is durable at a quorum of its own membership before any member applies it, announces it as committed, or writes the next membership entry after it. |
+//! | **Lasting commits** | No truncation, purge or start removes a committed entry before a durable snapshot has replaced it. |
 //! | **One change at a time** | A leader writes a membership entry only after it has committed an entry of its own. |
 //! | **Stored votes** | A member's vote never falls, not even in a restart. A member sends only under its stored vote, and neither has nor sends an entry of a later leader. |
+//! | **Informed votes** | A member votes only for a log that is as new as each committed entry that has ever been durable under its id. |
 //! | **Durable truncations** | A truncation is durable before the member appends an entry or installs a snapshot. |
-//! | **Consistent starts** | After a start, the log continues the registry, and the membership is the last one in that log. |
-//! | **True results** | A membership request that has succeeded is committed. One that was refused never takes effect. |
+//! | **Consistent starts** | After a start, the log is durable and continues the registry, and the membership is the last one in that log. |
+//! | **Node identity** | A node id belongs to one data path, and a member starts under it only after its admission is committed. |
+//! | **Confirmed reads** | After a round has begun, a quorum of the leader's newest membership has confirmed the leader, each under its stored vote. The read index, and each read, covers what any member had applied before. |
+//! | **Exclusive leases** | While a lease covers reads, no member has applied a later entry, and no later leader has been elected. |
+//! | **True results** | A membership request that has succeeded is committed, and a transfer has made the named member lead. A request that was refused never takes effect. |
 //!
-//! [`entries`](super::entries) decides what is committed, and [`results`](super::results) what a request has done.
+//! [`entries`](super::entries) decides what is committed, [`reads`](super::reads) checks reads and leases, and
+//! [`results`](super::results) checks what a request has done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftlookupd_raft::observer::Observation;
 use raftlookupd_raft::types::{Entry, LeaderId, LogId, Vote};
@@ -25,6 +31,7 @@ use raftlookupd_storage::registry::values::MemberId;
 
 use super::context::HostId;
 use super::entries::Entries;
+use super::reads::Reads;
 use super::results::{Effect, Requests};
 
 /// The last process of a host that has started Raft.
@@ -36,13 +43,25 @@ pub struct Member {
     boot: usize,
 }
 
+impl Member {
+    /// Whether it leads if it has this vote.
+    pub fn leads_with(self, vote: Vote) -> bool {
+        vote.committed && vote.leader_id.node_id == self.id
+    }
+}
+
 #[derive(Default)]
 pub struct Invariants {
     pub entries: Entries,
     pub requests: Requests,
+    pub reads: Reads,
     /// A host is missing until its first start on its present disk.
     pub members: BTreeMap<HostId, Member>,
+    /// The hosts whose processes have not started Raft yet.
+    pub loading: BTreeSet<HostId>,
     boots: usize,
+    /// The instance of the data path that has each node id.
+    instances: BTreeMap<MemberId, u128>,
     /// The boot in which each leader id has led.
     leaders: BTreeMap<LeaderId, usize>,
     state_hashes: BTreeMap<LogId, u128>,
@@ -50,39 +69,39 @@ pub struct Invariants {
 
 impl Invariants {
     pub fn check(&mut self, host: HostId, observation: Observation<'_>) {
+        let has_purged_early = self.entries.file_systems[host].has_purged_early();
+        assert!(
+            !has_purged_early,
+            "lasting commits: a purge was written before its snapshot was durable"
+        );
         match observation {
             Observation::Started {
                 id,
+                instance,
                 vote,
                 last_entry,
                 applied,
                 membership,
             } => {
+                self.loading.remove(&host);
                 self.boots += 1;
-                self.check_vote(
-                    host,
-                    Member {
-                        id,
-                        vote,
-                        boot: self.boots,
-                    },
-                );
+                let boot = self.boots;
+                self.check_vote(host, Member { id, vote, boot });
                 assert_not_later(last_entry, vote);
-                let continues =
-                    applied.is_none_or(|applied| self.entries.contains(last_entry, applied));
-                let last_membership = last_entry.map(|last| self.entries.known[&last].membership);
-                assert!(
-                    continues && membership == last_membership,
-                    "consistent starts: {applied:?} is applied, the log ends with {last_entry:?}, and the membership is {membership:?}"
-                );
+                self.check_identity(id, instance);
+                self.check_loaded_state(last_entry, applied, membership);
+                self.check_loaded_log(host, last_entry);
+                self.reads.record_start(host, applied);
             }
-            Observation::VoteStored(vote) => self.check_vote(
-                host,
-                Member {
-                    vote,
-                    ..self.members[&host]
-                },
-            ),
+            Observation::VoteStored(vote) => {
+                let member = self.members[&host];
+                self.check_vote(host, Member { vote, ..member });
+                if member.leads_with(vote) {
+                    self.reads.record_election(vote.leader_id);
+                    self.requests.record_election(vote.leader_id);
+                }
+            }
+            Observation::VoteGranted(last_entry) => self.check_candidate(host, last_entry),
             Observation::Appended { previous, entry } => self.check_append(host, previous, entry),
             Observation::Sent {
                 vote,
@@ -103,11 +122,99 @@ impl Invariants {
                     known == state_hash,
                     "state machine safety: two registries differ after {entry}"
                 );
+                // No read sees what a start replays, before a leader has confirmed it.
+                if !self.loading.contains(&host) {
+                    self.reads.record_applied(host, entry.index);
+                }
             }
-            Observation::Truncated => self.entries.file_systems[host].await_truncation(),
+            Observation::Truncated(first) => {
+                assert!(
+                    !self.entries.is_decided(first),
+                    "lasting commits: {first} is committed, but truncated"
+                );
+                self.entries.file_systems[host].await_truncation(first.index);
+            }
+            Observation::Purged(last) => self.entries.file_systems[host].await_snapshot(last),
             Observation::SnapshotInstalled => self.check_truncation_is_durable(host),
             Observation::SteppedDownOnRequest => self.requests.check_effect(Effect::StepDown),
-            Observation::Purged | Observation::SnapshotReceived => {}
+            Observation::LeaderConfirmed(leader) => {
+                self.reads.check_confirmation(self.members[&host], leader);
+            }
+            Observation::ReadIndexObtained {
+                leader,
+                index,
+                duration,
+                has_lease,
+            } => {
+                self.reads
+                    .check_round(&self.entries, leader, index, duration);
+                if has_lease {
+                    self.reads.record_lease(host, leader);
+                }
+            }
+            Observation::SnapshotReceived => {}
+        }
+    }
+
+    fn check_identity(&mut self, id: MemberId, instance: u128) {
+        let first = *self.instances.entry(id).or_insert(instance);
+        assert!(
+            first == instance,
+            "node identity: two data paths have the id {id}"
+        );
+        let is_admitted = self.entries.memberships.iter().any(|(entry, membership)| {
+            membership.get_node(&id).is_some_and(|node| node.instance == instance)
+                // The first entry is the same in every log.
+                && (entry.index == 0 || self.entries.is_decided(*entry))
+        });
+        assert!(
+            is_admitted,
+            "node identity: member {id} starts, but its admission is not committed"
+        );
+    }
+
+    fn check_loaded_state(
+        &self,
+        last_entry: Option<LogId>,
+        applied: Option<LogId>,
+        membership: Option<LogId>,
+    ) {
+        let continues = applied.is_none_or(|applied| self.entries.contains(last_entry, applied));
+        let last_membership = last_entry.map(|last| self.entries.known[&last].membership);
+        assert!(
+            continues && membership == last_membership,
+            "consistent starts: {applied:?} is applied, the log ends with {last_entry:?}, and the membership is {membership:?}"
+        );
+    }
+
+    fn check_loaded_log(&self, host: HostId, last_entry: Option<LogId>) {
+        let file_system = &self.entries.file_systems[host];
+        let is_in_log = |entry| self.entries.contains(last_entry, entry);
+        // The member will acknowledge its whole log without another sync.
+        for entry in file_system.take_unsynced_entries() {
+            assert!(
+                !is_in_log(entry),
+                "consistent starts: {entry} is not durable"
+            );
+        }
+        let mut stored = file_system
+            .entries_on_this_disk(self.members[&host].id)
+            .into_iter();
+        if let Some(entry) = stored.rfind(|entry| self.entries.is_decided(*entry)) {
+            assert!(
+                is_in_log(entry),
+                "lasting commits: a start has lost {entry}, and the log ends with {last_entry:?}"
+            );
+        }
+    }
+
+    /// Checks the log of a candidate that gets the vote of this host's member.
+    fn check_candidate(&self, host: HostId, last_entry: Option<LogId>) {
+        let id = self.members[&host].id;
+        let stored = self.entries.file_systems[host].entries_of(id).into_iter();
+        let mut newer = stored.filter(|entry| Some(*entry) > last_entry);
+        if let Some(entry) = newer.find(|entry| self.entries.is_decided(*entry)) {
+            panic!("informed votes: member {id} has stored {entry}, but votes for {last_entry:?}");
         }
     }
 
@@ -159,6 +266,10 @@ impl Invariants {
             known.is_none_or(|known| *known == appended),
             "log matching: two logs differ at {id}"
         );
+        if known.is_none() {
+            self.reads
+                .record_membership(id.leader_id, appended.membership);
+        }
         self.entries.known.insert(id, appended);
     }
 
@@ -220,4 +331,21 @@ fn assert_not_later(entry: Option<LogId>, vote: Vote) {
         !is_later,
         "stored votes: {entry:?} is of a later leader than {vote}"
     );
+}
+
+#[test]
+fn the_consensus_page_names_an_invariant_for_each_departure() {
+    let table = include_str!("invariants.rs");
+    let page = include_str!("../../src/consensus.rs").lines();
+    let rows = page.skip_while(|line| !line.contains("what must stay true"));
+    let rows = Vec::from_iter(rows.skip(2).take_while(|line| line.starts_with("//! |")));
+    assert!(!rows.is_empty());
+    for row in rows {
+        let names = Vec::from_iter(row.split("**").skip(1).step_by(2));
+        let is_checked = |name| table.contains(&format!("//! | **{name}** |"));
+        assert!(
+            !names.is_empty() && names.into_iter().all(is_checked),
+            "{row}"
+        );
+    }
 }

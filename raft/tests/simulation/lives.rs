@@ -10,7 +10,7 @@ use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use super::world::{CLIENT_TIMEOUT, Settings, World};
 
 /// A life repeats only one of these groups of operations.
-const OPERATIONS: [&[Step]; 6] = [
+const OPERATIONS: [&[Step]; 7] = [
     &[Step::Transfer, Step::Idle],
     &[Step::Transfer, Step::FillDisks],
     &[Step::Add, Step::Remove],
@@ -23,6 +23,13 @@ const OPERATIONS: [&[Step]; 6] = [
         Step::Replace,
     ],
     &[Step::Transfer, Step::InterruptRecovery, Step::Restore],
+    &[
+        Step::Partition,
+        Step::Add,
+        Step::Remove,
+        Step::Copy,
+        Step::Restore,
+    ],
 ];
 
 /// Plays a long life, and checks all properties.

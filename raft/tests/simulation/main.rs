@@ -9,9 +9,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`histories`], [`lives`], [`scripts`] | short and long random histories, and those that chance rarely finds |
-//! | [`invariants`] | what must hold after each step of Raft; it relies on [`observer`], [`entries`] and [`results`] |
+//! | [`invariants`] | what must hold after each step of Raft; it relies on [`observer`], [`entries`], [`reads`] and [`results`] |
 //! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`], [`timing`] | what must hold in every history |
-//! | [`world`], [`faults`], [`aimed_faults`], [`operator`] | the cluster, and what can be done to it |
+//! | [`world`], [`faults`], [`aimed_faults`], [`data_loss`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`tls`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 #![allow(unreachable_pub)] // the modules are private to this test program
@@ -22,6 +22,7 @@ compile_error!("RUSTFLAGS has replaced the flags of .cargo/config.toml: add --cf
 mod aimed_faults;
 mod clients;
 mod context;
+mod data_loss;
 mod disk;
 mod entries;
 mod faults;
@@ -34,6 +35,7 @@ mod observer;
 mod operator;
 mod process;
 mod properties;
+mod reads;
 mod regions;
 mod repairs;
 mod requests;
@@ -83,6 +85,12 @@ fn all_properties_hold_in_random_histories() {
 #[ignore = "run by tests/run long"]
 fn all_properties_hold_with_aimed_faults() {
     check(seeds(12), histories::play_aimed_history);
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn all_properties_hold_while_a_cluster_grows_and_shrinks() {
+    check(seeds(6), histories::play_growth);
 }
 
 #[test]

@@ -2,12 +2,14 @@
 //! aimed](super::aimed_faults) at one of them. The state is thread-local, because members report to a plain function.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use raftlookupd_raft::observer::{Observation, observe};
+use raftlookupd_raft::types::LeaderId;
 use raftlookupd_raft::{AffectedMember, Error};
 
 use super::aimed_faults::Aim;
-use super::context::running_host;
+use super::context::{HostId, running_host};
 use super::file_system::FileSystem;
 use super::invariants::Invariants;
 
@@ -20,6 +22,16 @@ pub struct Observer {
     pub invariants: Invariants,
     pub aim: Aim,
     has_forked: bool,
+    /// The hosts that were restored from a copy in which their member is the only voter.
+    pub only_voters: BTreeMap<HostId, OnlyVoter>,
+}
+
+/// Such a member elects itself unless a peer reaches it first. The design accepts that, so its steps are not checked then.
+#[derive(Clone, Copy, PartialEq)]
+pub enum OnlyVoter {
+    /// The vote in its copy. Any other shows that it has heard from a peer.
+    Restored(LeaderId),
+    Alone,
 }
 
 /// Begins to observe a new cluster, whose hosts have these file systems.
@@ -36,6 +48,15 @@ pub fn with<T>(access: impl FnOnce(&mut Observer) -> T) -> T {
 /// Stops checking the invariants, in a script that restores a quorum from old copies. Nothing else may opt out.
 pub fn allow_fork_of_restored_quorum() {
     with(|observer| observer.has_forked = true);
+}
+
+/// Runs a check of the invariants, unless the script has opted out.
+pub fn check(check: impl FnOnce(&Invariants)) {
+    with(|observer| {
+        if !observer.has_forked {
+            check(&observer.invariants);
+        }
+    });
 }
 
 impl Observer {
@@ -56,6 +77,21 @@ impl Observer {
             file_system.clone(),
             self.invariants.members.get(&host).copied(),
         );
+        if let (Observation::VoteStored(vote), Some(member)) = (observation, before)
+            && vote.leader_id.node_id == member.id
+            && self.only_voters.get(&host) == Some(&OnlyVoter::Restored(member.vote.leader_id))
+        {
+            self.only_voters.insert(host, OnlyVoter::Alone);
+        }
+        if self.only_voters.get(&host) == Some(&OnlyVoter::Alone) {
+            match (observation, before) {
+                // It has set its data aside, and has joined as a new member.
+                (Observation::Started { id, .. }, Some(member)) if id != member.id => {
+                    self.only_voters.remove(&host);
+                }
+                _ => return,
+            }
+        }
         self.invariants.check(host, observation);
         if let Some(member) = before {
             self.aim.on_step(host, member, observation, &file_system);

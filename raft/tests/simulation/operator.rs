@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_raft::{
-    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, Status,
+    AffectedMember, Error, MEMBERSHIP_REQUEST_TIMEOUT, MembershipChange, NodeHandle, Status,
 };
 use tokio::sync::oneshot::Receiver;
 
@@ -21,6 +21,14 @@ pub const HTTP_CHANGE_TIMEOUT: Time = MEMBERSHIP_REQUEST_TIMEOUT.as_millis() as 
 pub const REMOVED_ERROR: &str = "this member was removed from the cluster";
 
 pub type Response = Receiver<Result<AffectedMember, Error>>;
+
+/// What the operator's requests share.
+#[derive(Default)]
+pub struct Operator {
+    /// Whether a request with an unknown outcome is repeated at once.
+    pub repeats_requests: bool,
+    last_request_at: Time,
+}
 
 /// A change of the voters whose outcome is not known yet.
 pub struct PendingChange {
@@ -66,6 +74,14 @@ impl World {
         self.start_new_machine(new, self.name(old));
     }
 
+    /// Whether this host is about to take the name of a machine that is down.
+    pub fn is_replacement(&self, host: HostId) -> bool {
+        let change = self.pending_change.as_ref();
+        !self.voters.contains(&host)
+            && change
+                .is_some_and(|change| change.request.is_none() && change.voters.contains(&host))
+    }
+
     fn start_new_machine(&mut self, host: HostId, name: String) {
         self.stop(host);
         self.hosts[host].member_name = name;
@@ -73,11 +89,19 @@ impl World {
     }
 
     pub fn remove(&mut self, at: HostId, host: HostId) {
-        let (member, force) = (self.name(host), false);
+        self.request_removal(at, host, false);
+    }
+
+    pub fn request_removal(&mut self, at: HostId, host: HostId, force: bool) {
+        let member = self.name(host);
         self.change_voters(at, host, MembershipChange::Remove { member, force });
     }
 
     pub fn transfer_leadership(&mut self, at: HostId, to: HostId) {
+        // No other election is quick enough to meet a lease.
+        if self.settings.read_lease {
+            self.read_burst = (self.any_member(), now() + SECOND / 2);
+        }
         self.request_change(
             at,
             MembershipChange::TransferLeader {
@@ -141,16 +165,15 @@ impl World {
         change: MembershipChange,
         timeout: Time,
     ) -> Option<Response> {
+        let operator = self.operator.clone();
         self.request(at, |node| async move {
-            tracing::info!("cluster {change}");
-            let number =
-                observer::with(|observer| observer.invariants.requests.begin(change.clone()));
-            let result = node
-                .change_membership(change.clone(), Duration::from_millis(timeout))
-                .await;
-            tracing::info!("cluster {change}: {result:?}");
-            observer::with(|observer| observer.check_result(number, &result));
-            result
+            let result = send(&node, &change, timeout).await;
+            if !matches!(result, Err(Error::OutcomeUnknown)) || !operator.lock().repeats_requests {
+                return result;
+            }
+            operator.lock().last_request_at = now();
+            // A refusal of the second request does not say what has become of the first.
+            send(&node, &change, timeout).await.or(result)
         })
     }
 
@@ -192,7 +215,10 @@ impl World {
 
     /// Ends a pending change that has left no trace. Call this only when the cluster reports that it is healthy.
     pub fn abandon_lost_change(&mut self) {
-        let is_expired = |change: &PendingChange| now() > change.requested_at + 2 * CHANGE_TIMEOUT;
+        let repeated_at = self.operator.lock().last_request_at;
+        let is_expired = |change: &PendingChange| {
+            now() > change.requested_at.max(repeated_at) + 2 * CHANGE_TIMEOUT
+        };
         // A change that has taken effect stays pending until the leader is seen without unapplied entries.
         let has_old_voters = self
             .leader()
@@ -209,6 +235,21 @@ impl World {
             self.hosts[host].is_down = false;
         }
     }
+}
+
+/// Makes one request, and checks its result.
+async fn send(
+    node: &NodeHandle,
+    change: &MembershipChange,
+    timeout: Time,
+) -> Result<AffectedMember, Error> {
+    tracing::info!("cluster {change}");
+    let number = observer::with(|observer| observer.invariants.requests.begin(change.clone()));
+    let result = node.change_membership(change.clone(), Duration::from_millis(timeout));
+    let result = result.await;
+    tracing::info!("cluster {change}: {result:?}");
+    observer::with(|observer| observer.check_result(number, &result));
+    result
 }
 
 fn is_listed(status: &Status, host: HostId) -> bool {

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raftlookupd_raft::owner::SharedOwner;
 use raftlookupd_raft::{Environment, Error, MemberConfig, NodeHandle};
 use tokio::runtime::{Builder, RngSeed, Runtime};
@@ -40,6 +41,7 @@ impl Process {
         config: MemberConfig,
         network: &Network,
         file_system: &FileSystem,
+        lease_duration: Duration,
     ) -> Process {
         let runtime = Builder::new_current_thread()
             .enable_time()
@@ -65,6 +67,7 @@ impl Process {
             listener: Some(network.listen(host, file_system.clone())),
             disk: process.disk.clone(),
             random,
+            lease_duration,
         };
         let (node, exit_error) = (process.node.clone(), process.exit_error.clone());
         process.runtime.spawn(async move {
@@ -81,6 +84,10 @@ impl Process {
     /// `None` while the member is starting.
     pub fn node(&self) -> Option<&NodeHandle> {
         self.node.get()
+    }
+
+    pub fn is_in_sync(&self) -> bool {
+        self.disk.is_in_sync()
     }
 
     /// The error with which the program would have exited.
@@ -130,9 +137,13 @@ impl Process {
         self.last_tick = now();
         let (handle, disk) = (self.runtime.handle(), &self.disk);
         let has_used_disk = self.runtime.block_on(async {
-            // The disk reads the runtime's clock too, so it must run after the clock has moved.
-            tokio::time::advance(elapsed).await;
+            // The disk runs after the clock has moved, because it reads that clock too. It runs before the tasks, so that a
+            // fault at the end of this tick precedes the sync of whatever they write.
+            // The first poll moves the clock, and the yield below fires the timers.
+            tokio::time::advance(elapsed).now_or_never();
             let has_used_disk = disk.tick(handle, disk_latency, space);
+            SimulatedDisk::set_current(Some(disk.clone()));
+            tokio::task::yield_now().await;
             let metrics = handle.metrics();
             for _ in 0..MAX_ROUNDS_PER_TICK {
                 if metrics.worker_local_queue_depth(0) + metrics.global_queue_depth() == 0 {
@@ -142,6 +153,7 @@ impl Process {
             }
             panic!("the member is in a busy loop");
         });
+        SimulatedDisk::set_current(None);
         assert!(!context::has_panicked(), "a task has panicked");
         context::set_running_host(None);
         FileSystem::set_current(None);

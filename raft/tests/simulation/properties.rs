@@ -65,6 +65,7 @@ impl World {
     /// **Health returns.** Repairs all faults, after which every voter reports a healthy cluster within the limit.
     pub fn require_recovery(&mut self, limit: Time) {
         let aimed = self.disarm();
+        let repeats = std::mem::take(&mut self.operator.lock().repeats_requests);
         for host in 0..HOSTS {
             // While the old machine runs, it keeps its name.
             if self.hosts[host].is_replaced {
@@ -74,6 +75,7 @@ impl World {
         }
         self.require_health(limit);
         self.arm(aimed);
+        self.operator.lock().repeats_requests = repeats;
     }
 
     /// Every voter reports a healthy cluster with the full failure tolerance, within the limit.

@@ -1,5 +1,8 @@
 //! Compares the results of membership requests with what they have done, for the invariant *true results*.
 
+use std::collections::BTreeSet;
+
+use raftlookupd_raft::types::LeaderId;
 use raftlookupd_raft::{AffectedMember, Error, MembershipChange};
 
 use super::context::{SECOND, Time, now};
@@ -22,6 +25,8 @@ struct Request {
     began_at: Time,
     /// The position of the membership that was committed when the request began.
     first_membership: usize,
+    /// The latest leader that had been elected when the request began.
+    first_leader: Option<LeaderId>,
     state: State,
 }
 
@@ -38,6 +43,8 @@ pub struct Requests {
     requests: Vec<Request>,
     /// The committed memberships, in order.
     memberships: Vec<Membership>,
+    /// All leaders that have been elected.
+    leaders: BTreeSet<LeaderId>,
     /// For each effect, the requests that may have caused it.
     causes: Vec<Vec<usize>>,
     /// How often a leader has stepped down on request.
@@ -51,6 +58,7 @@ impl Requests {
             change,
             began_at: now(),
             first_membership: self.memberships.len().saturating_sub(1),
+            first_leader: self.leaders.last().copied(),
             state: State::Open,
         });
         self.requests.len() - 1
@@ -69,6 +77,16 @@ impl Requests {
                     "true results: `{}` has succeeded, but is not committed",
                     request.change
                 );
+                if let MembershipChange::TransferLeader { to } = &request.change {
+                    let has_led = self.leaders.iter().any(|leader| {
+                        Some(*leader) >= request.first_leader && leader.node_id == member.id
+                    });
+                    assert!(
+                        has_led && to.as_ref().is_none_or(|to| *to == member.name),
+                        "true results: `{}` has succeeded, but that member has not led",
+                        request.change
+                    );
+                }
             }
             Err(Error::NoQuorum | Error::ChangeRejected(_) | Error::UnknownMember(_)) => {
                 request.state = State::Refused;
@@ -76,6 +94,10 @@ impl Requests {
             }
             Err(_) => {}
         }
+    }
+
+    pub fn record_election(&mut self, leader: LeaderId) {
+        self.leaders.insert(leader);
     }
 
     pub fn check_membership(&mut self, membership: Membership) {

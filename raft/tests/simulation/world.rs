@@ -1,21 +1,24 @@
 //! Runs the hosts of a cluster and its clients in virtual time, and restarts members as a service manager would.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_raft::{BootstrapMode, Error, MemberConfig, NodeHandle, Security, Status};
 use tempfile::TempDir;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
+use super::aimed_faults::DelayedStrike;
 use super::clients::Clients;
 use super::context::{self, HostId, SECOND, Time, between, choose, name, now, one_in};
+use super::data_loss::DataCopy;
 use super::disk::Space;
 use super::file_system::FileSystem;
 use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
 use super::observer;
-use super::operator::PendingChange;
+use super::operator::{Operator, PendingChange};
 use super::process::Process;
 use super::properties::RECOVERY_TIMEOUT;
 use super::tls::SimulatedTls;
@@ -26,11 +29,19 @@ pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The wall clock at the start of a simulation.
 pub const EPOCH: u64 = 1_700_000_000_000;
 
+/// The duration of a read lease in the program, and the longest one in a simulation.
+pub const LEASE_DURATION: Time = 5;
+pub const MAX_LEASE_DURATION: Time = 50;
+
 /// What stays the same during a simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
     pub voters: usize,
     pub read_lease: bool,
+    pub lease_duration: Time,
+    /// Whether a member keeps its `--initial-cluster` until it gets a new disk, as after a change that the operator has
+    /// not followed up.
+    pub keeps_lists: bool,
     pub snapshot_count: u64,
     /// The longest delay of a healthy link.
     pub max_delay: Time,
@@ -48,6 +59,8 @@ impl Settings {
         Settings {
             voters,
             read_lease: false,
+            lease_duration: LEASE_DURATION,
+            keeps_lists: false,
             snapshot_count: 5_000,
             max_delay: 1,
             max_sync_time: 0,
@@ -64,6 +77,10 @@ pub struct Host {
     pub member_name: String,
     pub process: Option<Process>,
     pub file_system: FileSystem,
+    /// The `--initial-cluster` of its last start on this disk.
+    pub list: Option<BTreeMap<String, String>>,
+    /// A copy of its data path that has not been restored yet.
+    pub copy: Option<DataCopy>,
     /// Whether a fault has ended its member, which a repair starts again.
     pub is_down: bool,
     /// Whether another machine has got its member's name. Repairs then no longer start it.
@@ -100,6 +117,8 @@ impl Host {
             file_system: FileSystem::new(directory.join(&name)),
             member_name: name,
             process: None,
+            list: None,
+            copy: None,
             is_down: false,
             is_replaced: false,
             is_reset_at_repair: false,
@@ -138,9 +157,11 @@ pub struct World {
     /// The voters before the pending change.
     pub voters: BTreeSet<HostId>,
     pub pending_change: Option<PendingChange>,
+    pub operator: Arc<Mutex<Operator>>,
+    pub delayed_strikes: Vec<DelayedStrike>,
     pub settings: Settings,
     next_write_at: Time,
-    /// A member that is read in every millisecond, and until when.
+    /// A member that is read all the time, and until when.
     pub read_burst: (HostId, Time),
     dir: TempDir,
 }
@@ -162,6 +183,8 @@ impl World {
             is_idle: false,
             voters: (0..settings.voters).collect(),
             pending_change: None,
+            operator: Arc::default(),
+            delayed_strikes: Vec::new(),
             settings,
             next_write_at: 0,
             read_burst: (0, 0),
@@ -189,8 +212,14 @@ impl World {
 
     pub fn start(&mut self, host: HostId) {
         tracing::info!("start {}", name(host));
+        let kept = self.hosts[host]
+            .list
+            .take()
+            .filter(|_| self.settings.keeps_lists);
         let listed = self.voters.iter().copied().chain([host]);
         let listed = listed.map(|host| (self.name(host), address(host).to_string()));
+        let listed = kept.unwrap_or_else(|| listed.collect());
+        self.hosts[host].list = Some(listed.clone());
         let [min_election_timeout, max_election_timeout] =
             self.settings.election_timeout.map(Duration::from_millis);
         // The other timeouts are the program's defaults. Whatever depends on the real machine is off.
@@ -204,7 +233,7 @@ impl World {
                 transport: self.settings.is_secure.then(|| Arc::new(SimulatedTls) as _),
                 secret: None,
             },
-            bootstrap_mode: BootstrapMode::InitialCluster(listed.collect()),
+            bootstrap_mode: BootstrapMode::InitialCluster(listed),
             max_peer_connections: 256,
             peer_allow: None,
             heartbeat_interval: Duration::from_millis(self.settings.heartbeat_interval),
@@ -225,7 +254,10 @@ impl World {
             configure(&mut config);
         }
         self.restore_power(host);
-        let process = Process::start(host, config, &self.network, &self.hosts[host].file_system);
+        observer::with(|observer| observer.invariants.loading.insert(host));
+        let (file_system, lease) = (&self.hosts[host].file_system, self.settings.lease_duration);
+        let lease = Duration::from_millis(lease);
+        let process = Process::start(host, config, &self.network, file_system, lease);
         self.clients.record_start(&self.name(host));
         self.hosts[host].process = Some(process);
         self.hosts[host].is_down = false;
@@ -277,6 +309,23 @@ impl World {
             self.tick_host(host);
             self.complete_strikes(host);
         }
+        if self.settings.read_lease {
+            self.check_leases();
+        }
+    }
+
+    /// A lease is wrong whether or not a client reads under it.
+    fn check_leases(&self) {
+        for host in (0..HOSTS).filter(|host| self.has_clients(*host)) {
+            if self.inspect(host, NodeHandle::has_read_lease) == Some(true) {
+                observer::check(|invariants| invariants.reads.check_lease(host));
+            }
+        }
+    }
+
+    /// Clients avoid a member that was restored to its time as the only voter, because it may answer as current.
+    fn has_clients(&self, host: HostId) -> bool {
+        !observer::with(|observer| observer.only_voters.contains_key(&host))
     }
 
     fn tick_host(&mut self, id: HostId) {
@@ -315,6 +364,10 @@ impl World {
                     name(id)
                 );
                 self.stop(id);
+                // The machine that it was to replace has returned, and has kept its name. The operator tries again.
+                if self.is_replacement(id) {
+                    self.wipe(id);
+                }
             }
             Some(error) => panic!("{} has stopped: {error}", name(id)),
         }
@@ -325,22 +378,32 @@ impl World {
         if now() >= self.next_write_at {
             self.next_write_at = now() + between(1..=500);
             self.write(self.any_voter(), CLIENT_TIMEOUT);
-            self.read(self.any_voter(), CLIENT_TIMEOUT);
-            // A lease lasts a few milliseconds, so only a member that is read all the time has one during the write.
+            self.read(self.any_member(), CLIENT_TIMEOUT);
+            // Only a member that is read all the time has a lease during the write.
             if self.settings.read_lease && one_in(4) && now() >= self.read_burst.1 {
-                self.read_burst = (self.any_voter(), now() + 12);
+                self.read_burst = (
+                    self.any_member(),
+                    now() + 5 * self.settings.lease_duration / 2,
+                );
             }
         }
         if self.clients.is_cycle_ready() {
             self.write_in_cycle(self.any_voter());
         }
         let (reader, until) = self.read_burst;
-        if now() < until {
+        if now() < until && now().is_multiple_of(self.settings.lease_duration / LEASE_DURATION) {
             self.read(reader, CLIENT_TIMEOUT);
         }
         if self.clients.take_new_ack() {
-            self.read(self.any_voter(), CLIENT_TIMEOUT);
+            self.read(self.any_member(), CLIENT_TIMEOUT);
         }
+    }
+
+    /// A voter, or any other machine that runs: a learner, or a member that does not know of its removal.
+    pub fn any_member(&self) -> HostId {
+        let is_member =
+            |host: &HostId| self.voters.contains(host) || self.hosts[*host].process.is_some();
+        choose(&Vec::from_iter((0..HOSTS).filter(is_member)))
     }
 
     pub fn any_voter(&self) -> HostId {
@@ -352,6 +415,9 @@ impl World {
     }
 
     pub fn write_in_cycle(&self, host: HostId) {
+        if one_in(2) {
+            self.request(host, |node| self.clients.clone().write_in_vain(node));
+        }
         let length = choose(&[2, 2, 3]);
         self.request(host, |node| {
             self.clients.clone().write_in_cycle(node, length)
@@ -362,7 +428,7 @@ impl World {
         self.request(host, |node| self.clients.clone().read(node, timeout))
     }
 
-    /// Sends a request to a member; `None` if the member is down or starting.
+    /// Sends a request to a member; `None` if the member is down or starting, or has no clients.
     pub fn request<F>(
         &self,
         host: HostId,
@@ -371,7 +437,8 @@ impl World {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        self.hosts[host].process.as_ref()?.spawn(request)
+        let process = self.hosts[host].process.as_ref()?;
+        self.has_clients(host).then(|| process.spawn(request))?
     }
 
     /// Runs until a request has a response; `None` if its member ends, or does not respond for ten seconds.
@@ -415,6 +482,7 @@ impl World {
             node.leads_with_quorum(Duration::from_millis(350))
                 .then(|| node.status())
         };
-        (0..HOSTS).find_map(|host| Some((host, self.inspect(host, leads)??)))
+        let mut hosts = (0..HOSTS).filter(|host| self.has_clients(*host));
+        hosts.find_map(|host| Some((host, self.inspect(host, leads)??)))
     }
 }

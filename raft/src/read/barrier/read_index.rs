@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::FetchReadIndex;
 use crate::cluster_state::view::ClusterView;
+use crate::consensus::observer::{self, Observation};
 use crate::consensus::read_state::ReadState;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::{CallError, PeerClient};
@@ -56,6 +57,8 @@ impl FetchReadIndex for ReadIndexClient {
     /// Also updates the cluster's clock.
     async fn fetch_read_index(&self) -> Option<u64> {
         let leader = self.source.voted_for()?;
+        // The request itself says that this member still has that vote.
+        observer::report(|| Observation::LeaderConfirmed(leader));
         let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
         let is_committed = self.source.committed_leader().is_some();
@@ -80,6 +83,12 @@ impl FetchReadIndex for ReadIndexClient {
         if applied.is_some_and(|applied| applied.index >= index && applied.leader_id < leader) {
             return None;
         }
+        observer::report(|| Observation::ReadIndexObtained {
+            leader,
+            index,
+            duration: requested_at.elapsed(),
+            has_lease: is_lease_granted,
+        });
         if is_lease_granted {
             let read_state = &self.source.read_state;
             read_state.leases().set_own_lease(index, requested_at);
@@ -290,7 +299,7 @@ impl ReadIndexSource {
     }
 
     /// Whether a lease covers a read that starts now.
-    pub(super) fn has_lease(&self) -> bool {
+    pub(crate) fn has_lease(&self) -> bool {
         let (applied, now) = (self.state.applied_index(), Instant::now());
         self.read_state.leases().covers_read(applied, now)
     }

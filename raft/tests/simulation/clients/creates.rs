@@ -13,12 +13,10 @@ use std::ops::Range;
 
 use super::Moment;
 use crate::context::{SECOND, Time};
+use crate::world::MAX_LEASE_DURATION;
 
 /// A leader drops requests after five seconds, by clocks that differ a little.
 const MAX_REQUEST_AGE: Time = 6 * SECOND;
-
-/// A read lease outlives the leader that has granted it, by less than this.
-const MAX_LEASE_DURATION: Time = 10;
 
 /// The longest timeout of a call that submits a batch.
 const MAX_CALL_DURATION: Time = 4 * SECOND;
@@ -123,9 +121,10 @@ impl Creates {
         for (index, write) in writes.filter(|(index, _)| !included[*index]) {
             let is_due = write.visible_since.is_some_and(|since| since < earliest);
             assert!(!is_due, "a read misses write {index}");
+            // A read lease outlives the leader that has granted it.
             if write
                 .leader_crashed_at
-                .is_some_and(|at| at + MAX_LEASE_DURATION < began_at)
+                .is_some_and(|at| at + 2 * MAX_LEASE_DURATION < began_at)
                 || write
                     .given_up_at
                     .is_some_and(|at| at + MAX_REQUEST_AGE < latest_write_at)
