@@ -474,6 +474,8 @@ pub(crate) mod tests {
             hashes.lock().extend([(2, 0), (3, 0)]);
             reports.record_tcp_address(removed, "m12:4160".into());
             reports.comparisons.record_fork(removed, "m12", true);
+            // Another history is reported for as long as the former member shows it.
+            tokio::time::sleep(Duration::from_secs(10)).await;
             collector.collect().await;
             assert!(!reports.members.lock().contains_key(&removed));
             assert_eq!(reports.own_alarms(), []);
