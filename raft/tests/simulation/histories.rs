@@ -107,6 +107,9 @@ pub fn play_random_history() -> World {
     if one_in(7) {
         return play_growth();
     }
+    if one_in(8) {
+        return play_interrupted_requests();
+    }
     if one_in(2) {
         return play_aimed_history();
     }
@@ -194,6 +197,29 @@ pub fn play_operator_request() -> World {
     let mut world = random_cluster(choose(&[3, 4, 5, 5]));
     world.require_harmless_request();
     world.require_recovery(HEALTH_DELAY);
+    world
+}
+
+/// Plays requests of an operator. Just before or during each, a fault strikes the member that it names, or a group.
+fn play_interrupted_requests() -> World {
+    let mut world = random_cluster(choose(&[2, 3, 3, 3, 5]));
+    world.operator.lock().repeats_requests = !one_in(3);
+    for _ in 0..between(3..=5) {
+        world.is_idle = one_in(2);
+        let fault = choose(&[Fault::StalledDisk, choose(&FAULTS)]);
+        let (named, mut victims) = (world.any_voter(), shuffled(world.voters.clone()));
+        victims.sort_by_key(|host| *host != named);
+        victims.truncate(choose(&[1, 1, victims.len() / 2 + 1, victims.len()]));
+        let step = choose(&[Step::Transfer, Step::Transfer, Step::Add, Step::Remove]);
+        world.begin_step(step, named, &[fault]);
+        let round_trip = 2 * world.settings.max_delay + world.settings.max_sync_time;
+        world.run_for(between(0..=4 * round_trip) / choose(&[1, 1, 8]));
+        victims.iter().for_each(|host| world.inject(*host, fault));
+        // A request is retried within itself after ten seconds.
+        world.run_for(choose(&[3 * SECOND, 12 * SECOND]));
+        world.require_recovery(HEALTH_DELAY);
+    }
+    world.require_final_health();
     world
 }
 
@@ -307,7 +333,18 @@ impl World {
 
     pub fn take_step(&mut self, step: Step, faults: &[Fault]) {
         self.update_voters();
-        let host = self.any_voter();
+        self.begin_step(step, self.any_voter(), faults);
+        // The next step may interrupt this one.
+        self.run_for(choose(&[
+            between(1..=30),
+            between(30..=500),
+            2 * SECOND,
+            2 * SECOND,
+        ]));
+    }
+
+    /// `host` is the voter that the step concerns, if it needs one.
+    fn begin_step(&mut self, step: Step, host: HostId, faults: &[Fault]) {
         let responds = |voter: &HostId| self.inspect(*voter, |_| ()).is_some();
         let at = shuffled(self.voters.clone())
             .into_iter()
@@ -349,13 +386,6 @@ impl World {
             (Step::InterruptRecovery, _) => self.interrupt_recovery(faults),
             (Step::Idle, _) => self.is_idle = !self.is_idle,
         }
-        // The next step may interrupt this one.
-        self.run_for(choose(&[
-            between(1..=30),
-            between(30..=500),
-            2 * SECOND,
-            2 * SECOND,
-        ]));
     }
 
     /// The cluster is healthy beforehand, so that the other voters are a quorum without the old machine.
