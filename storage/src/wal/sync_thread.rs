@@ -256,7 +256,9 @@ impl SyncWorker {
             writer.sync(&self.shared)?;
             self.removable_before = first_needed;
         }
-        self.shared.segments.remove_oldest()
+        self.shared
+            .sync_timer
+            .watch(|| self.shared.segments.remove_oldest())
     }
 
     /// Syncs all written records, then the hard state.

@@ -39,27 +39,43 @@ impl SyncTimer {
 
     /// Runs a sync and records its duration.
     pub(super) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let (result, elapsed) = self.run_timed(&self.sync_start_micros, sync);
+        let (result, elapsed) = self.run_sync(&self.sync_start_micros, sync);
         self.record(elapsed);
         result
     }
 
+    /// Runs another operation on the segments. It counts as a running sync, because a frozen file system blocks it before
+    /// any sync begins.
+    pub(super) fn watch<T>(&self, operation: impl FnOnce() -> T) -> T {
+        self.run_timed(&self.sync_start_micros, operation).0
+    }
+
     /// Runs a write of the hard state, which takes one sync, and adds its duration to the estimate.
     pub(super) fn measure_hard_state_write<T>(&self, write: impl FnOnce() -> T) -> T {
-        let (result, elapsed) = self.run_timed(&self.hard_state_start_micros, write);
+        let (result, elapsed) = self.run_sync(&self.hard_state_start_micros, write);
         self.estimate.lock().record(elapsed);
         result
     }
 
-    fn run_timed<T>(&self, start_micros: &AtomicU64, sync: impl FnOnce() -> T) -> (T, Duration) {
+    fn run_sync<T>(&self, start_micros: &AtomicU64, sync: impl FnOnce() -> T) -> (T, Duration) {
+        self.run_timed(start_micros, || {
+            self.clock.before_sync();
+            sync()
+        })
+    }
+
+    fn run_timed<T>(
+        &self,
+        start_micros: &AtomicU64,
+        operation: impl FnOnce() -> T,
+    ) -> (T, Duration) {
         let started = self.clock.now();
         let since = micros(started.duration_since(self.created_at)).saturating_add(1);
         // A vote may queue up behind another write of the hard state. It must not hide that the earlier write hangs.
         let is_oldest = start_micros
             .compare_exchange(0, since, Ordering::Relaxed, Ordering::Relaxed)
             .is_ok();
-        self.clock.before_sync();
-        let result = sync();
+        let result = operation();
         if is_oldest {
             start_micros.store(0, Ordering::Relaxed);
         }

@@ -180,8 +180,9 @@ impl Writer {
         let offset = active.end - buffer.bytes.len() as u64;
         debug_assert!(offset <= active.file_len, "the log ends beyond its file");
         // This may extend the file by preallocated zeros.
-        let written =
-            segments::write_padded(&active.file, &buffer.bytes, offset, &mut active.file_len);
+        let written = log.sync_timer.watch(|| {
+            segments::write_padded(&active.file, &buffer.bytes, offset, &mut active.file_len)
+        });
         let failed = |error| Error::io("write", &log.segments.path(active.number))(error);
         log.gate.close_if_failed(written.map_err(failed))?;
         let mut state = log.state.lock();
@@ -239,7 +240,9 @@ impl Writer {
         let committed = self.committed.as_deref().map(Record::Committed);
         let kept: Vec<Record<'_>> = purged.into_iter().chain(committed).collect();
         let number = self.active.number + 1;
-        let (file, end) = segments::create(log.segments.dir(), number, &kept)?;
+        let (file, end) = log
+            .sync_timer
+            .watch(|| segments::create(log.segments.dir(), number, &kept))?;
         let path = log.segments.path(number);
         let length = file.metadata().map_err(Error::io("read", &path))?.len();
         let file = Arc::new(file);
