@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use raftlookupd_raft as raft;
+use raftlookupd_raft::storage::error::quotes_shortage;
 
 /// The values of `ErrorMessage::message` that commands act on.
 pub(crate) mod code {
@@ -129,6 +130,9 @@ impl Error {
             | Error::InconsistentSetting { .. } => 2,
             Error::DataPath { .. } => 74,
             Error::Start(error) | Error::Fatal(error) => match error {
+                // A start on a full disk lists the member's nsqds, and recovers by itself.
+                raft::Error::Storage(error) if error.is_shortage() => 1,
+                raft::Error::StorageFailed(reason) if quotes_shortage(reason) => 1,
                 raft::Error::Storage(_) | raft::Error::StorageFailed(_) => 74,
                 raft::Error::Removed(_) => 77,
                 _ => 1,

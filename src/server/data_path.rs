@@ -158,7 +158,10 @@ pub(super) fn explain_permission_error(error: Error, data_path: &Path) -> Error 
                 }
             }
         }
-        ErrorKind::ReadOnlyFilesystem => "Choose another directory with --data-path".into(),
+        ErrorKind::ReadOnlyFilesystem => {
+            "Remount the volume for writing. If the system has made it read-only after an error, check the disk \
+             first. Otherwise, choose another directory with --data-path".into()
+        }
         _ => return error,
     };
     Error::DataPath {

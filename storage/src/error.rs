@@ -222,13 +222,26 @@ pub fn is_out_of_space(error: &std::io::Error) -> bool {
     )
 }
 
+/// The system's errors for a lack of disk space, memory or file descriptors.
+const SHORTAGES: [Errno; 5] = [
+    Errno::NOSPC,
+    Errno::DQUOT,
+    Errno::NOMEM,
+    Errno::MFILE,
+    Errno::NFILE,
+];
+
 fn is_shortage(error: &std::io::Error) -> bool {
     is_out_of_space(error)
         || error.kind() == ErrorKind::OutOfMemory
-        || matches!(
-            Errno::from_io_error(error),
-            Some(Errno::MFILE | Errno::NFILE)
-        )
+        || Errno::from_io_error(error).is_some_and(|errno| SHORTAGES.contains(&errno))
+}
+
+/// Whether a message quotes the system's error for a [shortage](ErrorClass::ResourceShortage). openraft passes on only
+/// the text of an error.
+pub fn quotes_shortage(message: &str) -> bool {
+    let is_quoted = |errno| message.contains(&std::io::Error::from(errno).to_string());
+    SHORTAGES.into_iter().any(is_quoted)
 }
 
 /// Whether a read failed because of the file itself. Failing disks report `EIO` more often than they return wrong

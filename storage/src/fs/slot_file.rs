@@ -60,11 +60,10 @@ impl SlotFile {
         // A process killed during a change may have left the value in the page cache only.
         match newest.only_in_slot {
             None => sync_data(&file.file).map_err(Error::io("sync", path))?,
-            Some(slot) => {
-                file.next_slot = 1 - slot;
-                file.save(&newest.value)?;
-            }
+            Some(slot) => file.next_slot = 1 - slot,
         }
+        // Where even overwriting needs space, a start must wait for it, or the member would exit again at its next vote.
+        file.save(&newest.value)?;
         Ok(Some((file, newest.value)))
     }
 

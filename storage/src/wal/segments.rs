@@ -181,7 +181,7 @@ const TEMP_EXTENSION: &str = "tmp";
 const FIRST_SEGMENT_NUMBER: u64 = 1;
 
 /// A segment is rotated before it exceeds this size. Only a single larger write makes a larger segment.
-pub(super) const MAX_SEGMENT_BYTES: u64 = 4 << 20;
+pub const MAX_SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Files grow by this many bytes, which are preallocated by writing zeros. While writes stay within them, a sync
 /// changes no metadata. (With `fallocate`, each write would have to mark its extent as written.)
@@ -286,6 +286,13 @@ pub(super) fn write_padded(
         *length = padded;
     }
     Ok(())
+}
+
+/// Extends a segment as an append would, and gives it its length back.
+pub(super) fn check_can_grow(file: &File) -> IoResult<()> {
+    let length = file.metadata()?.len();
+    let extended = write_zeros(file, length..length + PREALLOCATION_BYTES);
+    extended.and(file.set_len(length))
 }
 
 /// Fills a range of a file with zeros.
