@@ -10,35 +10,37 @@
 //! the table is *frozen*: it stays unchanged while it is copied into a file, and changes are collected in the meantime.
 //!
 //! After a [shortage](Error::is_shortage) of disk space, memory or file descriptors, sled accepts no further writes. The
-//! tables are then *given up*: they are closed, and no changes are collected until they are rewritten from memory. Their
-//! files stay until then, because a start on a full disk can load them, but could not write new ones.
+//! tables are then *given up*: they are closed, no changes are collected, and snapshots are copied from memory. The same
+//! happens before a write that would take the log's room. The old files stay until new ones can be expected to fit,
+//! and until a snapshot and the log [can stand in for them](CheckpointStore::may_remove_tables).
 
 pub(crate) mod expendable;
+mod frozen;
 pub(crate) mod sled_engine;
 mod table;
 mod topic_blocks;
 
+use std::fmt::Display;
 use std::fs::File;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::disk_space;
+use crate::fs::durable::{MIN_APPEND_BYTES, check_free_space, dir_size, disk_space};
 use crate::fs::record_file::unseal;
 use crate::fs::write_gate::WriteGate;
 use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
 use crate::snapshot::SnapshotFiles;
+use crate::snapshot::format::write_registry;
+use crate::wal::RaftLog;
 use expendable::close_if_failed;
+use frozen::Contents;
+pub use frozen::FrozenCheckpoint;
 use sled_engine::{Engine, KeyChange, Table, catch_corruption};
 use table::{DirtySet, Record, RegistryTable, TableView};
-
-/// While the tables are rebuilt, a snapshot has the only copy of the registry. An older one may have been damaged since.
-const MAX_SNAPSHOT_AGE_FOR_SHRINKING: Duration = Duration::from_secs(60);
 
 /// More file descriptors than sled needs to open new tables.
 const SHRINKING_FILE_DESCRIPTORS: usize = 16;
@@ -67,19 +69,27 @@ pub(crate) fn is_mostly_unused(disk_bytes: u64, content_bytes: u64) -> bool {
     disk_bytes > limit.max(MIN_SHRINKABLE_TABLES_BYTES)
 }
 
+/// The free space that writing this much content to the tables requires. sled takes up to three times as much, in
+/// segments of half a mebibyte, and the log must still be able to grow.
+fn required_space(content_bytes: u64) -> u64 {
+    3 * content_bytes + (512 << 10) + MIN_APPEND_BYTES
+}
+
 /// The registry on disk. Clones share it.
 #[derive(Clone)]
 pub struct CheckpointStore(Arc<Inner>);
 
 struct Inner {
     gate: WriteGate,
+    log: RaftLog,
+    snapshots: SnapshotFiles,
     /// Locked while changes are collected or written.
     state: Mutex<CheckpointState>,
     /// Notified when a batch write has finished.
     write_finished: Condvar,
     /// Whether a snapshot that is being written should be abandoned.
     is_stopping: AtomicBool,
-    /// Whether a shortage has closed the tables. It can be read while `state` is locked for a write to the disk.
+    /// Whether the tables are given up. It can be read while `state` is locked for a write to the disk.
     is_given_up: AtomicBool,
 }
 
@@ -98,8 +108,16 @@ struct CheckpointState {
     is_frozen: bool,
     /// Whether a batch write holds changes that are not in the table yet.
     is_writing: bool,
-    /// When a snapshot, which had just been written, found the files [mostly unused](is_mostly_unused).
-    shrinkable_since: Option<Instant>,
+    /// Whether the last snapshot has found the files [mostly unused](is_mostly_unused).
+    is_shrinkable: bool,
+}
+
+/// What becomes of tables that are replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OldTables {
+    Discard,
+    /// They are damaged, and are kept for inspection.
+    SetAside,
 }
 
 /// A registry that was loaded from disk.
@@ -137,40 +155,98 @@ impl CheckpointState {
 
     /// Closes the tables, and drops the collected changes.
     fn close(&mut self) {
-        (self.open, self.dirty, self.shrinkable_since) = (None, None, None);
+        (self.open, self.dirty, self.is_shrinkable) = (None, None, false);
     }
 }
 
 impl CheckpointStore {
-    /// Opens or creates the tables in the gate's data path.
-    pub(crate) fn open(gate: &WriteGate) -> Result<CheckpointStore> {
-        let state = CheckpointState {
-            open: Some(OpenTables::open(gate)?),
-            ..CheckpointState::default()
-        };
-        Ok(CheckpointStore(Arc::new(Inner {
+    /// A store for the gate's data path, whose tables are not [open](Self::open_tables) yet.
+    pub(crate) fn new(gate: &WriteGate, log: RaftLog, snapshots: SnapshotFiles) -> CheckpointStore {
+        CheckpointStore(Arc::new(Inner {
             gate: gate.clone(),
-            state: Mutex::new(state),
+            log,
+            snapshots,
+            state: Mutex::default(),
             write_finished: Condvar::new(),
             is_stopping: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
-        })))
+        }))
     }
 
-    /// Calls `remove_dir` to remove the tables' directory, and starts with empty tables. Collected changes are dropped.
-    pub(crate) fn reset(&self, remove_dir: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-        let gate = &self.0.gate;
-        let mut state = self.0.lock_when_idle();
+    /// Opens or creates the tables. sled writes even to open them, so a shortage gives them up.
+    pub(crate) fn open_tables(&self) -> Result<()> {
+        let mut state = self.0.state.lock();
+        let opened = OpenTables::open(&self.0.gate);
+        state.open = Some(self.0.give_up_if_short(&mut state, opened)?);
+        Ok(())
+    }
+
+    /// Whether a start could do without the tables: the log was never purged, or an intact snapshot reaches it.
+    pub(crate) fn may_remove_tables(&self) -> bool {
+        let is_covered = |purged| matches!(self.0.snapshots.newest_intact(purged), Ok(Some(_)));
+        self.0.log.purged_index().is_none_or(is_covered)
+    }
+
+    /// Replaces the tables, durably, or gives them up if they must stay. Collected changes are dropped. Without an
+    /// applied state, the new tables are empty.
+    pub(crate) fn replace(
+        &self,
+        old: OldTables,
+        db: &RegistrationDb,
+        applied_state: Option<&[u8]>,
+    ) -> Result<()> {
+        let (inner, data_path) = (&*self.0, self.0.data_path());
+        let mut state = inner.lock_when_idle();
+        if !self.may_remove_tables() {
+            inner.give_up(&mut state, &"a snapshot must be written first");
+            return Ok(());
+        }
+        let content_bytes = write_registry(std::io::sink(), data_path, db, &[])?;
         // Another handle may keep the old tables open. sled uses file names only while it opens, so it cannot
         // interfere with the new ones.
-        let removed = remove_dir(gate.data_path());
-        self.0.give_up_if_short(&mut state, removed)?;
+        let removed = self
+            .check_fits(old, content_bytes)
+            .and_then(|()| match old {
+                OldTables::Discard => expendable::discard(data_path),
+                OldTables::SetAside => expendable::set_aside(data_path).map(drop),
+            });
+        inner.give_up_if_short(&mut state, removed)?;
         // The space of removed files becomes free only when they are closed.
         state.close();
-        let opened = OpenTables::open(gate);
-        state.open = Some(self.0.discard_if_short(&mut state, opened)?);
-        self.0.is_given_up.store(false, Ordering::Release);
+        let written = OpenTables::open(&inner.gate).and_then(|mut open| {
+            if let Some(applied_state) = applied_state {
+                open.table.write_all(db, applied_state)?;
+                open.engine.sync()?;
+            }
+            Ok(open)
+        });
+        if written.as_ref().is_err_and(Error::is_shortage) {
+            // Incomplete tables are worthless, and have taken space that the log may need. If this fails, the rewrite
+            // or the next start removes them.
+            let _ = expendable::discard(data_path);
+        }
+        state.open = Some(inner.give_up_if_short(&mut state, written)?);
+        inner.is_given_up.store(false, Ordering::Release);
         Ok(())
+    }
+
+    /// Fails unless new tables with this much content can be expected to fit.
+    fn check_fits(&self, old: OldTables, content_bytes: u64) -> Result<()> {
+        let data_path = self.0.data_path();
+        let freed = match old {
+            OldTables::Discard => dir_size(&data_path.join(DIR)).unwrap_or(0),
+            OldTables::SetAside => 0,
+        };
+        check_free_space(
+            data_path,
+            required_space(content_bytes).saturating_sub(freed),
+        )
+    }
+
+    /// Whether new tables would fit, judging by the newest snapshot. Measures the disk.
+    pub fn may_fit(&self) -> bool {
+        let content_bytes = self.0.snapshots.newest_size().unwrap_or(0);
+        self.check_fits(OldTables::Discard, content_bytes).is_ok()
     }
 
     /// Loads the registry and its applied state; `None` if nothing was ever written.
@@ -260,35 +336,44 @@ impl CheckpointStore {
         }))
     }
 
-    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen, or given
-    /// up. `db` is as for [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`.
+    /// Writes the collected changes, and freezes the tables for a snapshot; `None` if they are already frozen. If they
+    /// are given up, the registry is copied instead. `db` is as for [`begin_write`](Self::begin_write), and has applied
+    /// the log up to `applied_state`.
     ///
     /// # Errors
-    /// As [`begin_write`](Self::begin_write).
+    /// As [`begin_write`](Self::begin_write), except for a shortage.
     pub fn freeze(
         &self,
         db: &RegistrationDb,
         applied_state: &[u8],
     ) -> Result<Option<FrozenCheckpoint>> {
         let mut state = self.0.lock_when_idle();
-        if !state.is_writable() {
+        if state.is_frozen {
             return Ok(None);
         }
-        let view = self.0.write_and_view(&mut state, db, applied_state);
-        let view = self.0.give_up_if_short(&mut state, view)?;
-        let engine = state.tables()?.engine.clone();
+        let view = state.open.is_some().then(|| {
+            let view = self.0.write_and_view(&mut state, db, applied_state);
+            self.0.give_up_if_short(&mut state, view)
+        });
+        let contents = match (view, &state.open) {
+            (Some(view), Some(open)) => Contents::Tables {
+                engine: open.engine.clone(),
+                view: view?,
+                state_hash: db.state_hash(),
+                applied_state: applied_state.to_vec(),
+            },
+            _ => {
+                let mut bytes = Vec::new();
+                write_registry(&mut bytes, self.0.data_path(), db, applied_state)?;
+                Contents::Encoded(bytes)
+            }
+        };
         state.is_frozen = true;
-        Ok(Some(FrozenCheckpoint {
-            store: self.clone(),
-            engine,
-            view,
-            state_hash: db.state_hash(),
-            applied_state: applied_state.to_vec(),
-        }))
+        let store = self.clone();
+        Ok(Some(FrozenCheckpoint { store, contents }))
     }
 
-    /// Whether a shortage has made the tables unusable until they are [rewritten](Self::rewrite_given_up). Never waits
-    /// for the disk.
+    /// Whether the tables are unusable until they are [installed](Self::install) again. Never waits for the disk.
     pub fn is_given_up(&self) -> bool {
         self.0.is_given_up.load(Ordering::Acquire)
     }
@@ -304,48 +389,35 @@ impl CheckpointStore {
     }
 
     /// Replaces the whole registry, durably. The table must not be frozen. After a crash during this call, the registry
-    /// is rebuilt, so a snapshot file or the log must contain it.
+    /// is rebuilt from a snapshot file and the log. If those do not suffice, the tables are only given up.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be written. A shortage gives the tables up.
     pub fn install(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        self.reset(expendable::discard)?;
-        self.write_all(db, applied_state)
+        self.replace(OldTables::Discard, db, Some(applied_state))
     }
 
-    /// Replaces tables that were given up. `db` is as for [`replace_damaged`](Self::replace_damaged).
-    ///
-    /// # Errors
-    /// As [`install`](Self::install). While the disk is full, it fails before it has removed the old files.
-    pub fn rewrite_given_up(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        let data_path = self.0.data_path();
-        if disk_space(data_path).is_ok_and(|space| !space.has_room_for_segment()) {
-            return Err(Error::io("write to", data_path)(
-                ErrorKind::StorageFull.into(),
-            ));
-        }
-        self.install(db, applied_state)
-    }
-
-    /// Rebuilds the tables if a recent snapshot has found them mostly unused. After a crash during this call, that
-    /// snapshot and the log restore them. `db` is as for [`replace_damaged`](Self::replace_damaged).
+    /// Rebuilds the tables if the last snapshot has found them mostly unused. `db` is as for
+    /// [`replace_damaged`](Self::replace_damaged).
     ///
     /// # Errors
     /// As [`install`](Self::install).
     pub fn shrink_if_due(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
         let mut state = self.0.state.lock();
-        if state.is_frozen {
-            return Ok(());
-        }
-        let since = state.shrinkable_since.take();
+        let is_due = !state.is_frozen && std::mem::take(&mut state.is_shrinkable);
         drop(state);
-        let is_due = since.is_some_and(|since| since.elapsed() < MAX_SNAPSHOT_AGE_FOR_SHRINKING);
-        // Large tables are better than none. The next snapshot tries again.
-        if !is_due || !self.has_resources_to_shrink() {
-            return Ok(());
+        if is_due {
+            self.shrink(db, applied_state)?;
         }
-        self.install(db, applied_state)?;
-        tracing::info!("rebuilt the registry's tables, which were mostly unused space");
+        Ok(())
+    }
+
+    /// Rebuilds the tables, unless that would give them up: large tables are better than none.
+    pub(crate) fn shrink(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        if self.has_resources_to_shrink() && self.may_remove_tables() {
+            self.install(db, applied_state)?;
+            tracing::info!("rebuilt the registry's tables, which were mostly unused space");
+        }
         Ok(())
     }
 
@@ -358,16 +430,6 @@ impl CheckpointStore {
             && sizes.is_some_and(|(space, used)| space.free_bytes > used)
     }
 
-    /// Writes the whole registry to an empty table, durably.
-    pub(crate) fn write_all(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        let mut state = self.0.lock_when_idle();
-        let OpenTables { engine, table } = state.tables()?;
-        let written = table
-            .write_all(db, applied_state)
-            .and_then(|()| engine.sync());
-        self.0.discard_if_short(&mut state, written)
-    }
-
     /// Sets damaged tables aside while the member runs, and writes the registry to new ones, durably. `db` is as for
     /// [`begin_write`](Self::begin_write), and has applied the log up to `applied_state`. The tables must not be
     /// frozen.
@@ -375,8 +437,7 @@ impl CheckpointStore {
     /// # Errors
     /// As [`install`](Self::install).
     pub fn replace_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        self.reset(|data_path| expendable::set_aside(data_path).map(drop))?;
-        self.write_all(db, applied_state)
+        self.replace(OldTables::SetAside, db, Some(applied_state))
     }
 
     /// Makes everything written so far survive a power failure, unless the tables are given up.
@@ -421,26 +482,19 @@ impl Inner {
         if let Err(error) = &result
             && error.is_shortage()
         {
-            state.close();
-            if !self.is_given_up.swap(true, Ordering::AcqRel) {
-                tracing::warn!(
-                    %error,
-                    "the registry's tables cannot be written now, and will be rewritten later; nothing is lost"
-                );
-            }
+            self.give_up(state, error);
         }
         result
     }
 
-    /// Like [`give_up_if_short`](Self::give_up_if_short), for new tables. They are worthless until they are complete, and
-    /// have taken space that the log may need.
-    fn discard_if_short<T>(&self, state: &mut CheckpointState, result: Result<T>) -> Result<T> {
-        self.give_up_if_short(state, result).inspect_err(|error| {
-            if error.is_shortage() {
-                // If this fails, the rewrite or the next start removes them.
-                let _ = expendable::discard(self.data_path());
-            }
-        })
+    fn give_up(&self, state: &mut CheckpointState, reason: &dyn Display) {
+        state.close();
+        if !self.is_given_up.swap(true, Ordering::AcqRel) {
+            tracing::warn!(
+                error = %reason,
+                "the registry's tables cannot be written now, and will be rewritten later; nothing is lost"
+            );
+        }
     }
 
     /// Writes the collected changes, and returns a view of the result.
@@ -467,7 +521,7 @@ impl Inner {
         catch_corruption(data_path, || state.tables()?.table.view(data_path)).map_err(damaged)
     }
 
-    /// Takes the collected changes, and encodes them as a batch.
+    /// Takes the collected changes, and encodes them as a batch. Fails if that would take the log's room.
     fn take_batch(
         &self,
         state: &mut CheckpointState,
@@ -480,9 +534,11 @@ impl Inner {
         let batch = catch_corruption(data_path, || {
             state.tables()?.table.build_batch(data_path, dirty, db)
         });
-        batch
-            .map(Some)
-            .map_err(|error| to_corruption(data_path, error))
+        let batch = batch.map_err(|error| to_corruption(data_path, error))?;
+        let values = batch.iter().filter_map(|(_, value)| value.as_ref());
+        let bytes = values.map(|value| value.len() as u64).sum();
+        check_free_space(data_path, required_space(bytes))?;
+        Ok(Some(batch))
     }
 }
 
@@ -543,60 +599,6 @@ impl Drop for BatchWrite {
         let inner = &*self.store.0;
         inner.state.lock().is_writing = false;
         inner.write_finished.notify_all();
-    }
-}
-
-/// Tables that keep the registry as it was when they were frozen. Dropping this unfreezes them.
-pub struct FrozenCheckpoint {
-    store: CheckpointStore,
-    engine: Engine,
-    view: TableView,
-    state_hash: u128,
-    applied_state: Vec<u8>,
-}
-
-impl FrozenCheckpoint {
-    /// Writes a snapshot file of the registry up to the entry at `index`, durably. Returns its
-    /// length. The tables are durable up to there as well.
-    ///
-    /// # Errors
-    /// [`Error::Corrupt`] if the tables are damaged, [`Error::Io`] if the file cannot be written or
-    /// the store is being closed.
-    pub fn write_snapshot(self, files: &SnapshotFiles, index: u64) -> Result<u64> {
-        // The tables are synced first, because tables that end before the newest snapshot are rebuilt after a power
-        // failure.
-        self.store.sync().inspect_err(|_| files.record_failure())?;
-        let data_path = self.store.0.data_path();
-        let is_stopping = &self.store.0.is_stopping;
-        let written = files.write(index, self.state_hash, &self.applied_state, |writer| {
-            catch_corruption(data_path, || {
-                self.view.for_each(|record| {
-                    if is_stopping.load(Ordering::Relaxed) {
-                        let stopped = std::io::Error::other("the store is being closed");
-                        return Err(Error::io("copy", data_path)(stopped));
-                    }
-                    match record {
-                        Record::Row(key, value) => writer.write_row(key, value),
-                        Record::Topic(name, packed) => writer.write_topic(name, packed),
-                    }
-                })
-            })
-        });
-        // Encoding errors and hash mismatches mean that the tables are damaged.
-        let length = written.map_err(|error| to_corruption(data_path, error))?;
-        // Only now is the size of the contents known, and a file certain to have them.
-        let disk_bytes = self.engine.size_on_disk();
-        if disk_bytes.is_ok_and(|bytes| is_mostly_unused(bytes, length)) {
-            self.store.0.state.lock().shrinkable_since = Some(Instant::now());
-        }
-        Ok(length)
-    }
-}
-
-impl Drop for FrozenCheckpoint {
-    fn drop(&mut self) {
-        self.view.release_index();
-        self.store.0.state.lock().is_frozen = false;
     }
 }
 

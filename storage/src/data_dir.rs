@@ -172,16 +172,21 @@ impl Store {
         let mut tables_lost_reason = layout
             .tables_missing
             .then(|| loading::REASON_MISSING.into());
-        let checkpoint = match CheckpointStore::open(&gate) {
-            Err(error) if error.is_damage() => {
-                let reason = loading::damage_reason(&error);
-                loading::check_rebuildable(data_path, &log, &snapshots, &reason)?;
-                loading::log_set_aside(set_tables_aside(data_path)?, &reason);
-                tables_lost_reason = Some(reason);
-                CheckpointStore::open(&gate)?
+        let checkpoint = CheckpointStore::new(&gate, log.clone(), snapshots.clone());
+        let mut opened = checkpoint.open_tables();
+        if let Some(error) = opened.as_ref().err().filter(|error| error.is_damage()) {
+            let reason = loading::damage_reason(error);
+            loading::check_rebuildable(data_path, &log, &snapshots, &reason)?;
+            set_tables_aside(data_path)?;
+            tables_lost_reason = Some(reason);
+            opened = checkpoint.open_tables();
+        }
+        match opened {
+            Err(error) if error.is_shortage() && checkpoint.may_remove_tables() => {
+                tables_lost_reason = Some(error.to_string());
             }
             opened => opened?,
-        };
+        }
         let sync_thread = log.start_sync_thread(&*disk)?;
         Ok(Store {
             data_path: data_path.to_path_buf(),

@@ -308,7 +308,10 @@ mod tests {
         assert_eq!(list_existing(path).unwrap(), Vec::<&str>::new());
         for aside in ["set-aside-1", "set-aside-2"] {
             let store = Store::open(path).unwrap();
-            store.checkpoint().reset(expendable::discard).unwrap();
+            store
+                .checkpoint()
+                .install(&Default::default(), b"")
+                .unwrap();
             store.close().unwrap();
             for record in [IDENTITY_FILE, "peers.tmp"] {
                 fs::write(path.join(record), "").unwrap();

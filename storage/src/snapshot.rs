@@ -15,7 +15,7 @@ pub(crate) mod format;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufReader, BufWriter, ErrorKind, Seek};
+use std::io::{BufReader, BufWriter, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,14 +25,13 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 use crate::fs::durable::{
-    create_private_dir, evict_from_page_cache, is_file_at, list_file_names, numbered_file_name,
-    parse_file_number,
+    MIN_APPEND_BYTES, check_free_space, create_private_dir, evict_from_page_cache, is_file_at,
+    list_file_names, numbered_file_name, parse_file_number,
 };
 use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::throttle::{Throttle, ThrottledReader};
 use crate::fs::write_gate::WriteGate;
 use crate::histogram::{Histogram, HistogramSnapshot};
-use format::SnapshotWriter;
 pub use format::{DecodedSnapshot, SnapshotHeader};
 
 /// The name of the snapshot directory in the data path.
@@ -69,6 +68,8 @@ struct Inner {
     directory_lock: Mutex<()>,
     /// Whether a file was set aside, and none has been written since.
     needs_replacement: AtomicBool,
+    /// Whether a new file must leave the log room to grow.
+    is_log_growing: AtomicBool,
     counters: Counters,
 }
 
@@ -126,6 +127,7 @@ impl SnapshotFiles {
             files: Mutex::new(files),
             directory_lock: Mutex::default(),
             needs_replacement: AtomicBool::new(false),
+            is_log_growing: AtomicBool::new(false),
             counters: Counters {
                 write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
                 failed: AtomicU64::new(0),
@@ -169,18 +171,23 @@ impl SnapshotFiles {
         self.0.files.lock().keys().rev().copied().collect()
     }
 
-    /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably. Returns its length. After
-    /// an error, the temporary file is removed.
+    /// Sets whether the log is being appended to. If not, a snapshot may take the last free bytes, because only a
+    /// snapshot can free the log's space.
+    pub fn set_log_growing(&self, is_growing: bool) {
+        self.0.is_log_growing.store(is_growing, Ordering::Relaxed);
+    }
+
+    /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably, if it fits. `encode` writes
+    /// at most `max_bytes`, and returns their number, as this does. After an error, the temporary file is removed.
     pub(crate) fn write(
         &self,
         index: u64,
-        state_hash: u128,
-        applied_state: &[u8],
-        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+        max_bytes: u64,
+        encode: impl Fn(&mut dyn Write, &Path) -> Result<u64>,
     ) -> Result<u64> {
         let path = self.0.dir.join(WRITE_TEMP_FILE);
         let started_at = Instant::now();
-        let result = self.write_to(&path, index, state_hash, applied_state, write_records);
+        let result = self.write_to(&path, index, max_bytes, encode);
         if result.is_err() {
             // The file may be what fills the disk. If this fails, the next start removes it.
             let _ = std::fs::remove_file(&path);
@@ -213,16 +220,17 @@ impl SnapshotFiles {
         &self,
         path: &Path,
         index: u64,
-        state_hash: u128,
-        applied_state: &[u8],
-        write_records: impl FnOnce(&mut SnapshotWriter<'_, BufWriter<File>>) -> Result<()>,
+        max_bytes: u64,
+        encode: impl Fn(&mut dyn Write, &Path) -> Result<u64>,
     ) -> Result<u64> {
         self.check_writable()?;
+        let reserve = MIN_APPEND_BYTES * u64::from(self.0.is_log_growing.load(Ordering::Relaxed));
+        let check_fits = |bytes: u64| check_free_space(&self.0.dir, bytes.saturating_add(reserve));
+        // Finding the exact size takes as long as the snapshot itself.
+        check_fits(max_bytes).or_else(|_| check_fits(encode(&mut std::io::sink(), path)?))?;
         let file = File::create(path).map_err(Error::io("create", path))?;
-        let buffered = BufWriter::with_capacity(256 << 10, file);
-        let mut writer = SnapshotWriter::begin(buffered, path, state_hash, applied_state)?;
-        write_records(&mut writer)?;
-        let (buffered, length) = writer.finish()?;
+        let mut buffered = BufWriter::with_capacity(256 << 10, file);
+        let length = encode(&mut buffered, path)?;
         let file = buffered
             .into_inner()
             .map_err(|error| Error::io("write", path)(error.into_error()))?;
@@ -318,6 +326,8 @@ impl SnapshotFiles {
     pub(crate) fn newest_intact(&self, up_to: u64) -> Result<Option<(u64, SnapshotHeader)>> {
         let indexes = self.newest_first().into_iter();
         first_intact(indexes.take_while(|index| *index >= up_to), |index| {
+            // The page cache could hide damage on the disk.
+            let _ = File::open(self.path(index)).inspect(evict_from_page_cache);
             Ok(self.open_checked(index)?.1)
         })
     }
@@ -496,7 +506,7 @@ mod tests {
         let files = SnapshotFiles::list(&WriteGate::for_tests(dir.path())).unwrap();
         files.prepare().unwrap();
         OBSERVED.set(Some((files.clone(), Vec::new())));
-        let size = files.write(9, 0, b"mark", |_| Ok(())).unwrap();
+        let size = write_empty(&files, 9).unwrap();
         let (_, locked) = OBSERVED.take().unwrap();
         assert_eq!(locked, [false, false], "the file, and its directory");
 
@@ -514,7 +524,10 @@ mod tests {
         received.write_all(&bytes).unwrap();
         // Another transfer replaces the temporary file.
         let _other = files.create_receive_file().unwrap();
-        let write = files.write(9, 0, b"mark", |_| files.install_received(&mut received, 5));
+        let write = files.write(9, 0, |out, path| {
+            files.install_received(&mut received.try_clone().unwrap(), 5)?;
+            encode_empty(out, path)
+        });
         write.unwrap();
         assert_eq!(files.newest_first(), [9, 5]);
         assert_eq!(files.open_checked(9).unwrap().1.applied_state, b"mark");
@@ -596,7 +609,23 @@ mod tests {
     }
 
     fn write_empty(files: &SnapshotFiles, index: u64) -> Result<u64> {
-        files.write(index, 0, b"mark", |_| Ok(()))
+        files.write(index, 0, encode_empty)
+    }
+
+    fn encode_empty(out: &mut dyn Write, path: &Path) -> Result<u64> {
+        format::write_registry(out, path, &Default::default(), b"mark")
+    }
+
+    #[test]
+    fn a_snapshot_is_begun_only_if_its_exact_size_fits() {
+        let (_dir, files) = empty_files();
+        let too_large = files.write(1, u64::MAX, |_, path| {
+            assert!(!path.exists());
+            Ok(u64::MAX)
+        });
+        assert!(too_large.unwrap_err().is_shortage());
+        assert_eq!((files.newest(), files.counts().failed), (None, 1));
+        files.write(1, u64::MAX, encode_empty).unwrap();
     }
 
     #[test]
@@ -620,7 +649,7 @@ mod tests {
         for index in [5, 9] {
             write_empty(&files, index).unwrap();
         }
-        let fail = files.write(12, 0, b"mark", |_| Err(Error::invariant("it fails")));
+        let fail = files.write(12, 0, |_, _| Err(Error::invariant("it fails")));
         fail.unwrap_err();
         assert_eq!(files.newest_first(), [9, 5]);
         assert_eq!(list_file_names(&files.0.dir).unwrap().len(), 2);

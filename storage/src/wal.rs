@@ -44,6 +44,7 @@ pub use disk::{Disk, JoinWorker, SystemDisk};
 pub use hard_state::StoredVote;
 pub use raft_log::RaftLog;
 pub use recovery::LogValue;
+pub use segments::MAX_SEGMENT_BYTES;
 pub use shared::damage::LogDamage;
 pub use sync_clock::SyncClock;
 pub use sync_estimate::SyncEstimate;

@@ -142,7 +142,12 @@ fn damaged_tables_are_rebuilt() {
         assert_eq!(batch, SNAPSHOT_BATCHES[1], "{name}: {reason:?}");
         assert!(reason.is_some(), "{name}");
         let aside = path.join("sled.damaged");
-        assert_eq!(aside.exists(), name != "missing", "{name}");
+        // Tables that only end too early may have been given up on a full disk, and must not keep taking its space.
+        assert_eq!(
+            aside.exists(),
+            !["missing", "cut"].contains(&name),
+            "{name}"
+        );
     }
 }
 

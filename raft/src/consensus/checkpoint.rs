@@ -2,9 +2,8 @@
 //! damaged, given up or mostly unused.
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
-//! when a write needs a page that cannot be read, or when the tables are copied for a snapshot. Tables that a
-//! shortage has [given up](CheckpointStore::is_given_up) only postpone the next snapshot, and with it the purge of the
-//! log.
+//! when a write needs a page that cannot be read, or when the tables are copied for a snapshot. Tables that are
+//! [given up](CheckpointStore::is_given_up) cost nothing either, and each snapshot first tries to rewrite them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,13 +87,7 @@ impl CheckpointWriter {
         while self.store.is_frozen() {
             tokio::time::sleep(FREEZE_POLL_INTERVAL).await;
         }
-        ignore_shortage(block_in_place(|| {
-            if self.scrub_report.take_tables_damaged() {
-                self.rewrite_damaged(db, applied_state)
-            } else {
-                self.store.install(db, applied_state)
-            }
-        }))
+        block_in_place(|| self.rewrite(db, applied_state))
     }
 
     /// Runs `call` with the registry, on intact tables. If the tables are given up or known to be damaged, or `call`
@@ -105,43 +98,42 @@ impl CheckpointWriter {
         call: impl Fn(&RegistrationDb) -> Result<T>,
     ) -> Result<T> {
         self.state.read(|db| {
-            if !self.store.is_frozen() {
-                self.rewrite_if_needed(db, applied_state)?;
+            if !self.store.is_frozen() && self.needs_rewrite() {
+                self.rewrite(db, applied_state)?;
             }
-            self.store.shrink_if_due(db, applied_state)?;
+            ignore_shortage(self.store.shrink_if_due(db, applied_state))?;
             call(db).or_else(|error| {
                 record_table_damage(&self.scrub_report, error)?;
-                self.rewrite_damaged(db, applied_state)?;
+                self.rewrite(db, applied_state)?;
                 call(db)
             })
         })
     }
 
-    fn rewrite_if_needed(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        if self.store.is_given_up() {
-            self.store.rewrite_given_up(db, applied_state)?;
-            self.record_rewrite();
-            return Ok(());
-        }
-        if self.store.are_files_missing() {
+    fn needs_rewrite(&self) -> bool {
+        let is_given_up = self.store.is_given_up();
+        if !is_given_up && self.store.are_files_missing() {
             tracing::error!("the files of the registry's tables were deleted: rewriting them");
             self.scrub_report.record_table_damage();
         }
-        if self.scrub_report.take_tables_damaged() {
-            self.rewrite_damaged(db, applied_state)?;
+        is_given_up || self.scrub_report.are_tables_damaged()
+    }
+
+    /// Replaces the tables, or gives them up.
+    fn rewrite(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
+        let is_damaged = self.scrub_report.are_tables_damaged();
+        let was_unusable = is_damaged || self.store.is_given_up();
+        ignore_shortage(if is_damaged {
+            self.store.replace_damaged(db, applied_state)
+        } else {
+            self.store.install(db, applied_state)
+        })?;
+        // Tables that are given up are not read again, so their damage no longer matters.
+        self.scrub_report.clear_table_damage();
+        if was_unusable && !self.store.is_given_up() {
+            tracing::info!("rewrote the registry's tables");
         }
         Ok(())
-    }
-
-    fn rewrite_damaged(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        self.store.replace_damaged(db, applied_state)?;
-        self.record_rewrite();
-        Ok(())
-    }
-
-    fn record_rewrite(&self) {
-        self.scrub_report.record_tables_rewritten();
-        tracing::info!("rewrote the registry's tables");
     }
 }
 

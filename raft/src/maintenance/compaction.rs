@@ -1,7 +1,8 @@
 //! Takes snapshots, and purges the log up to them (thesis, 5.1).
 //!
 //! The log is purged only up to the second newest snapshot. A member that was down briefly then needs no snapshot, and
-//! the registry survives damage to the newest file.
+//! the registry survives damage to the newest file. A disk that is almost full cannot afford that: it has its whole log
+//! purged, without waiting for further entries, which it may refuse.
 //!
 //! Backups take snapshots too, but purge nothing. So entries are counted from the last compaction, and not from the
 //! newest snapshot.
@@ -9,7 +10,7 @@
 use std::time::Duration;
 
 use raftlookupd_storage::snapshot::SnapshotFiles;
-use raftlookupd_storage::wal::RaftLog;
+use raftlookupd_storage::wal::{MAX_SEGMENT_BYTES, RaftLog};
 
 use crate::types::{LogId, Raft, RaftMetrics};
 
@@ -49,14 +50,15 @@ fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) ->
 }
 
 impl Compaction {
-    /// Takes snapshots until the member stops.
-    pub(crate) async fn run(self) {
+    /// Takes snapshots until the member stops. A disk that is full is also almost full.
+    pub(crate) async fn run(self, is_almost_full: impl Fn() -> bool, is_full: impl Fn() -> bool) {
         // Size of the log that is kept after the newest snapshot.
         let mut retained_bytes = 0;
         let mut last_compaction = None;
         loop {
             tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
             let bytes = self.log.live_bytes();
+            self.snapshots.set_log_growing(!is_full());
             retained_bytes = bytes.min(retained_bytes);
             let metrics = self.raft.metrics().borrow().clone();
             let compacted = last_compaction
@@ -64,15 +66,19 @@ impl Compaction {
             // Installing a snapshot purges the log as well.
             let compacted = compacted.max(index(metrics.purged));
             let entries = index(metrics.last_applied).saturating_sub(compacted);
-            if !self.is_due(entries, bytes - retained_bytes) {
+            // Only whole segments are freed.
+            let is_urgent = is_almost_full() && bytes > MAX_SEGMENT_BYTES && entries > 0;
+            if !is_urgent && !self.is_due(entries, bytes - retained_bytes) {
                 continue;
             }
-            match self.compact(&metrics).await {
-                Some(true) => last_compaction = Some(index(metrics.last_applied)),
+            match self.compact(&metrics, is_urgent).await {
+                Some(true) => {
+                    last_compaction = Some(index(metrics.last_applied));
+                    retained_bytes = self.log.live_bytes();
+                }
                 Some(false) => {}
                 None => return,
             }
-            retained_bytes = self.log.live_bytes();
         }
     }
 
@@ -87,9 +93,9 @@ impl Compaction {
             || (entries >= self.entries_per_snapshot && worthwhile)
     }
 
-    /// Takes a snapshot, and purges the log up to the previous one. Returns whether the snapshot was taken, or `None`
-    /// if Raft has stopped.
-    async fn compact(&self, metrics: &RaftMetrics) -> Option<bool> {
+    /// Takes a snapshot, and purges the log up to the previous one, or up to the new one if that is urgent. Returns
+    /// whether the snapshot was taken, or `None` if Raft has stopped.
+    async fn compact(&self, metrics: &RaftMetrics, is_urgent: bool) -> Option<bool> {
         self.raft.trigger().snapshot().await.ok()?;
         let waiting = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let applied = metrics.last_applied;
@@ -100,7 +106,12 @@ impl Compaction {
         if taken.await.is_err() {
             return Some(false);
         }
-        if let Some(up_to) = self.snapshots.second_newest() {
+        let up_to = if is_urgent {
+            self.snapshots.newest()
+        } else {
+            self.snapshots.second_newest()
+        };
+        if let Some(up_to) = up_to {
             self.raft.trigger().purge_log(up_to).await.ok()?;
         }
         Some(true)
@@ -124,15 +135,20 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_purged_only_up_to_the_second_newest_snapshot() {
+    fn the_log_is_purged_only_up_to_the_second_newest_snapshot_unless_that_is_urgent() {
         run_in_real_time(async {
             let member = Follower::start().await;
             let compaction = compaction_of(&member);
-            for expected in [None, Some(2), Some(4)] {
+            for (is_urgent, expected) in [
+                (false, None),
+                (false, Some(2)),
+                (false, Some(4)),
+                (true, Some(8)),
+            ] {
                 member.apply_next().await;
                 member.apply_next().await;
                 let metrics = member.raft.metrics().borrow().clone();
-                assert_eq!(compaction.compact(&metrics).await, Some(true));
+                assert_eq!(compaction.compact(&metrics, is_urgent).await, Some(true));
                 // openraft handles its requests in order, so it has purged the log when it responds to this one.
                 member.raft.with_raft_state(|_| ()).await.unwrap();
                 assert_eq!(member.store.log().purged_index(), expected);

@@ -27,8 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the steps of a repair.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause between requests for a snapshot doubles up to this length. On a full disk, each attempt writes a file in
-/// vain.
+/// The pause between requests for a snapshot doubles up to this length. On a full disk, each attempt reads the whole
+/// registry in vain.
 const MAX_SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A repair that takes longer than this raises an alarm.
@@ -52,13 +52,22 @@ impl Repair {
             let raise = |problem: &str| set_alarm(Some(Alarm::DataPathDamaged(problem.into())));
             self.repair(raise).await;
             set_alarm(None);
-            if self.tables.is_given_up() && has_room() && Instant::now() >= next_rewrite_at {
+            if self.tables.is_given_up()
+                && has_room()
+                && Instant::now() >= next_rewrite_at
+                && self.may_tables_fit().await
+            {
                 // The request fails only if Raft has stopped, which another task reports.
                 let _ = self.raft.trigger().snapshot().await;
                 next_rewrite_at = Instant::now() + MAX_SNAPSHOT_BACKOFF;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    async fn may_tables_fit(&self) -> bool {
+        let tables = self.tables.clone();
+        matches!(run_blocking(move || Ok(tables.may_fit())).await, Ok(true))
     }
 
     /// Returns as soon as the data path is intact. Passes the problem to `on_delay` for as long as that is overdue.

@@ -73,13 +73,13 @@ impl ScrubReport {
         self.tables_damaged.store(true, Ordering::Release);
     }
 
-    pub(crate) fn record_tables_rewritten(&self) {
+    pub(crate) fn clear_table_damage(&self) {
         self.tables_damaged.store(false, Ordering::Release);
     }
 
-    /// Returns whether the tables must be rewritten, and clears the flag. The caller must then rewrite them.
-    pub(crate) fn take_tables_damaged(&self) -> bool {
-        self.tables_damaged.swap(false, Ordering::AcqRel)
+    /// Whether the tables must be rewritten.
+    pub(crate) fn are_tables_damaged(&self) -> bool {
+        self.tables_damaged.load(Ordering::Acquire)
     }
 }
 

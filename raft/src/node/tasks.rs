@@ -91,6 +91,7 @@ use crate::peer::message::PromoteRequest;
 use crate::read::catch_up::CatchUp;
 use crate::tasks::Tasks;
 use crate::write::low_disk::poll_leader_disk;
+use crate::write::resource_limits::SpaceLevel;
 
 /// How long a member that has caught up waits for its first batch before it serves reads.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -124,7 +125,15 @@ impl Node {
         tasks.spawn(self.keep_alive().run());
         tasks.spawn(self.monitor_removal());
         tasks.spawn_finite(self.scrubber().run());
-        tasks.spawn(self.compaction().run());
+        let is_at_least = |level| {
+            let limits = limits();
+            move || limits.disk_level() >= level
+        };
+        let (is_almost_full, is_full) = (
+            is_at_least(SpaceLevel::Low),
+            is_at_least(SpaceLevel::Exhausted),
+        );
+        tasks.spawn(self.compaction().run(is_almost_full, is_full));
         tasks.spawn(self.repair_periodically());
         tasks.spawn(self.monitor_store());
         tasks.spawn(poll_leader_disk(

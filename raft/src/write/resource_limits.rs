@@ -106,7 +106,7 @@ impl ResourceLimits {
     }
 
     /// The level of the disk alone.
-    fn disk_level(&self) -> SpaceLevel {
+    pub(crate) fn disk_level(&self) -> SpaceLevel {
         match self.level.load(Ordering::Acquire) {
             0 => SpaceLevel::Enough,
             1 => SpaceLevel::Low,

@@ -26,6 +26,7 @@ pub(crate) fn set_aside(data_path: &Path) -> Result<Option<PathBuf>> {
         TABLES_DIR.move_to(data_path, &set_aside_dir)?;
     }
     sync_dir(data_path)?;
+    tracing::info!(aside = %set_aside_dir.display(), "set the registry's damaged tables aside");
     Ok(Some(set_aside_dir))
 }
 

@@ -1,5 +1,6 @@
 //! Tests the checkpoint through its internals: installations, interruptions, legacy table names, and damage.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use tempfile::TempDir;
@@ -83,7 +84,9 @@ fn an_installation_replaces_everything() {
 fn an_unfinished_installation_is_damage() {
     let (_dir, _data_dir, store) = open();
     install(&store, 3);
-    store.reset(expendable::discard).unwrap();
+    store
+        .replace(OldTables::Discard, &RegistrationDb::new(), None)
+        .unwrap();
     assert!(store.load().unwrap().is_none());
     for row in registry(1000).rows() {
         let (key, value) = (row.key(), row.value().unwrap());
@@ -317,9 +320,41 @@ fn tables_that_are_given_up_keep_their_files_and_collect_nothing_until_the_rewri
     assert!(!record(&store, &mut db, many.collect()));
     assert!(store.0.state.lock().dirty.is_none());
     assert!(store.begin_write(&db).unwrap().is_none());
-    assert!(store.freeze(&db, &applied_state(&db)).unwrap().is_none());
 
-    store.rewrite_given_up(&db, &applied_state(&db)).unwrap();
+    store.install(&db, &applied_state(&db)).unwrap();
     assert!(!store.is_given_up() && !dir.path().join("sled.damaged").exists());
     assert_holds(&store, &db);
+}
+
+#[test]
+fn the_only_copy_of_the_registry_stays_until_a_snapshot_from_memory_is_durable() {
+    type Replace = fn(&CheckpointStore, &RegistrationDb, &[u8]) -> Result<()>;
+    for replace in [
+        CheckpointStore::install as Replace,
+        CheckpointStore::replace_damaged,
+    ] {
+        let (dir, data_dir, store) = open();
+        let (snapshots, old) = (data_dir.snapshots(), install(&store, 3));
+        let take_snapshot = |db: &RegistrationDb, index| {
+            let frozen = store.freeze(db, &applied_state(db)).unwrap().unwrap();
+            frozen.write_snapshot(&snapshots, index).unwrap();
+        };
+        take_snapshot(&old, 1);
+        data_dir.log().purge(1, b"").unwrap();
+        // Nothing has noticed yet that the file is gone.
+        std::fs::remove_dir_all(dir.path().join(crate::snapshot::DIR)).unwrap();
+        let marker = dir.path().join(DIR).join("blobs/1");
+        std::fs::write(&marker, b"").unwrap();
+
+        let new = registry(5);
+        replace(&store, &new, &applied_state(&new)).unwrap();
+        assert!(store.is_given_up() && marker.exists());
+
+        take_snapshot(&new, 2);
+        assert_eq!(snapshots.load(2).unwrap().db.state_hash(), new.state_hash());
+        assert!(store.is_given_up() && marker.exists());
+        replace(&store, &new, &applied_state(&new)).unwrap();
+        assert!(!store.is_given_up() && !marker.exists());
+        assert_holds(&store, &new);
+    }
 }

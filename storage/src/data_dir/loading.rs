@@ -4,11 +4,10 @@
 //! tables are damaged, the newest intact snapshot file that reaches the log replaces the tables. A log that was never
 //! purged is replayed on top of the empty registry.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::{FORMAT_VERSION, Store, layout};
-use crate::checkpoint::expendable::{discard, set_aside};
-use crate::checkpoint::is_mostly_unused;
+use crate::checkpoint::{OldTables, is_mostly_unused};
 use crate::error::{Error, Result};
 use crate::registry::db::RegistrationDb;
 use crate::snapshot::SnapshotFiles;
@@ -32,8 +31,8 @@ pub struct LoadedRegistry {
     pub rebuild_reason: Option<String>,
 }
 
-/// The reason why the tables cannot be used.
-struct TablesDamaged(String);
+/// The reason why the tables cannot be used, and what becomes of them.
+struct TablesUnusable(String, OldTables);
 
 /// A registry, and what must be written before the log may be replayed on top of it.
 struct RecoveryPlan {
@@ -47,12 +46,8 @@ struct RecoveryPlan {
 enum TablesAction {
     /// The tables hold the registry, in this many bytes.
     Keep(u64),
-    /// The tables are empty, because they were missing or have been set aside.
-    FillEmpty,
-    /// The tables have an earlier format, and are replaced.
-    Replace,
-    /// The tables are damaged, and are set aside.
-    SetAside,
+    /// The tables cannot be used.
+    Replace(OldTables),
 }
 
 impl Store {
@@ -92,7 +87,11 @@ impl Store {
         }
         let applied_state = plan.registry.applied_state.as_deref();
         let index = applied_state.map_or(Ok(None), &index_of)?;
-        self.write_tables(&plan, index)?;
+        match self.write_tables(&plan, index) {
+            // The member runs without tables. Those of an earlier format must be gone before the version is raised.
+            Err(error) if error.is_shortage() && self.format == FORMAT_VERSION => {}
+            written => written?,
+        }
         self.ensure_snapshot_covers_log(&plan.registry, index)?;
         if self.format != FORMAT_VERSION {
             layout::save_format(&self.data_path)?;
@@ -116,10 +115,10 @@ impl Store {
         index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
     ) -> Result<RecoveryPlan> {
         if let Some(reason) = &self.tables_lost_reason {
-            return self.plan_rebuild(reason.clone(), TablesAction::FillEmpty);
+            return self.plan_rebuild(reason.clone(), OldTables::Discard);
         }
         if self.format < TOPIC_BLOCKS_FORMAT_VERSION {
-            let mut plan = self.plan_rebuild(REASON_OLD_FORMAT.into(), TablesAction::Replace)?;
+            let mut plan = self.plan_rebuild(REASON_OLD_FORMAT.into(), OldTables::Discard)?;
             plan.registry.rebuild_reason = None;
             return Ok(plan);
         }
@@ -129,7 +128,7 @@ impl Store {
                 tables: TablesAction::Keep(bytes),
                 damaged_snapshots: Vec::new(),
             }),
-            Err(TablesDamaged(reason)) => self.plan_rebuild(reason, TablesAction::SetAside),
+            Err(TablesUnusable(reason, old)) => self.plan_rebuild(reason, old),
         }
     }
 
@@ -137,16 +136,22 @@ impl Store {
     fn load_tables(
         &self,
         index_of: &impl Fn(&[u8]) -> Result<Option<u64>>,
-    ) -> Result<std::result::Result<(LoadedRegistry, u64), TablesDamaged>> {
+    ) -> Result<std::result::Result<(LoadedRegistry, u64), TablesUnusable>> {
         let loaded = match self.checkpoint.load() {
             Err(error) if error.is_damage() => {
-                return Ok(Err(TablesDamaged(damage_reason(&error))));
+                return Ok(Err(TablesUnusable(
+                    damage_reason(&error),
+                    OldTables::SetAside,
+                )));
             }
             loaded => loaded?,
         };
         let Some(loaded) = loaded else {
             return Ok(match self.missing_entries_after(None) {
-                Some(missing) => Err(TablesDamaged(format!("it is empty, {missing}"))),
+                Some(missing) => Err(TablesUnusable(
+                    format!("it is empty, {missing}"),
+                    OldTables::SetAside,
+                )),
                 None => Ok((LoadedRegistry::default(), 0)),
             });
         };
@@ -154,7 +159,7 @@ impl Store {
         if let Some(missing) = self.missing_entries_after(index) {
             let index = index.unwrap_or(0);
             let reason = format!("it ends at entry {index}, {missing}");
-            return Ok(Err(TablesDamaged(reason)));
+            return Ok(Err(TablesUnusable(reason, OldTables::Discard)));
         }
         let registry = LoadedRegistry {
             db: loaded.db,
@@ -176,12 +181,12 @@ impl Store {
 
     /// Loads the registry from the newest intact snapshot that reaches the log, ignoring the tables. The registry is
     /// empty if there is no snapshot and the log was never purged.
-    fn plan_rebuild(&self, reason: String, tables: TablesAction) -> Result<RecoveryPlan> {
+    fn plan_rebuild(&self, reason: String, old: OldTables) -> Result<RecoveryPlan> {
         check_rebuildable(&self.data_path, &self.log, &self.snapshots, &reason)?;
         let purged = self.log.purged_index();
         let mut plan = RecoveryPlan {
             registry: LoadedRegistry::default(),
-            tables,
+            tables: TablesAction::Replace(old),
             damaged_snapshots: Vec::new(),
         };
         for index in self.snapshots.newest_first() {
@@ -211,63 +216,27 @@ impl Store {
     /// Writes the registry to new tables, unless the existing tables hold it.
     fn write_tables(&self, plan: &RecoveryPlan, index: Option<u64>) -> Result<()> {
         let registry = &plan.registry;
-        let reason = registry.rebuild_reason.as_deref().unwrap_or_default();
-        match &plan.tables {
-            TablesAction::Keep(bytes) => return self.shrink_tables(registry, *bytes),
-            TablesAction::FillEmpty => {}
-            TablesAction::Replace => self.checkpoint.reset(discard)?,
-            TablesAction::SetAside => {
-                let mut aside = None;
-                self.checkpoint.reset(|data_path| {
-                    aside = set_aside(data_path)?;
-                    Ok(())
-                })?;
-                log_set_aside(aside, reason);
+        let applied_state = registry.applied_state.as_deref();
+        let old = match (&plan.tables, applied_state) {
+            (TablesAction::Replace(old), _) => *old,
+            // The tables' files never shrink by themselves.
+            (TablesAction::Keep(bytes), Some(applied_state))
+                if is_mostly_unused(self.checkpoint.disk_bytes()?, *bytes) =>
+            {
+                return self.checkpoint.shrink(&registry.db, applied_state);
             }
-        }
-        // Without an applied state, the log has everything.
-        if let Some(applied_state) = &registry.applied_state {
-            self.checkpoint.write_all(&registry.db, applied_state)?;
-        }
-        match plan.tables {
-            TablesAction::Replace => {
-                tracing::info!("wrote the registry's tables in the format of this version");
-            }
-            _ => tracing::warn!(
+            (TablesAction::Keep(_), _) => return Ok(()),
+        };
+        self.checkpoint.replace(old, &registry.db, applied_state)?;
+        match &registry.rebuild_reason {
+            None => tracing::info!("wrote the registry's tables in the format of this version"),
+            Some(reason) => tracing::warn!(
                 reason,
                 snapshot = index,
-                "the registry's tables were damaged: rebuilt from snapshot and log, nothing is lost"
+                "the registry's tables could not be used: rebuilt from snapshot and log, nothing is lost"
             ),
         }
         Ok(())
-    }
-
-    /// Rebuilds tables that consist mostly of garbage, since their files never shrink.
-    fn shrink_tables(&self, registry: &LoadedRegistry, contents: u64) -> Result<()> {
-        let Some(applied_state) = &registry.applied_state else {
-            return Ok(());
-        };
-        let bytes = self.checkpoint.disk_bytes()?;
-        if !is_mostly_unused(bytes, contents) || !self.can_rebuild_tables() {
-            return Ok(());
-        }
-        self.checkpoint.install(&registry.db, applied_state)?;
-        let now = self.checkpoint.disk_bytes()?;
-        tracing::info!(
-            bytes,
-            now,
-            "rebuilt the registry's tables, which were mostly unused space"
-        );
-        Ok(())
-    }
-
-    /// Whether the registry could be rebuilt without the tables.
-    fn can_rebuild_tables(&self) -> bool {
-        let Some(purged) = self.log.purged_index() else {
-            return true;
-        };
-        let newest = self.snapshots.newest().filter(|newest| *newest >= purged);
-        newest.is_some_and(|newest| self.snapshots.open_checked(newest).is_ok())
     }
 
     /// Takes a snapshot if no file includes the entries that the log lacks: purged ones at its
@@ -335,13 +304,6 @@ pub(super) fn check_rebuildable(
             Err(unrecoverable_error(data_path, reason, purged))
         }
         _ => Ok(()),
-    }
-}
-
-pub(super) fn log_set_aside(aside: Option<PathBuf>, reason: &str) {
-    if let Some(aside) = aside {
-        let aside = aside.display();
-        tracing::info!(%aside, reason, "set the registry's damaged tables aside");
     }
 }
 

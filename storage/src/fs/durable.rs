@@ -218,7 +218,7 @@ pub struct FileSystemSpace {
 }
 
 /// The log grows by a mebibyte at a time. Less free space than this may not be enough for the next append.
-const MIN_APPEND_BYTES: u64 = 2 << 20;
+pub(crate) const MIN_APPEND_BYTES: u64 = 2 << 20;
 
 impl FileSystemSpace {
     /// Whether the log can certainly grow, also by a new file. A failed append stops the member.
@@ -239,6 +239,21 @@ pub fn disk_space(dir: &Path) -> Result<FileSystemSpace> {
         free_inodes: Some(stat.f_favail)
             .filter(|free| stat.f_files > 0 && (*free > 0 || refuses_new_files(dir))),
     })
+}
+
+/// Fails like a write to a full disk if the file system of this directory has fewer free bytes.
+pub(crate) fn check_free_space(dir: &Path, bytes: u64) -> Result<()> {
+    match disk_space(dir).map(|space| space.free_bytes) {
+        Ok(free) if free < bytes => Err(Error::Io {
+            action: "write to",
+            path: dir.to_path_buf(),
+            source: std::io::Error::new(
+                ErrorKind::StorageFull,
+                format!("that needs about {bytes} bytes, and only {free} are free"),
+            ),
+        }),
+        _ => Ok(()),
+    }
 }
 
 /// Whether creating a file fails for lack of space. Some network file systems always report that no inodes are free.

@@ -123,6 +123,23 @@ impl<'a, W: Write> SnapshotWriter<'a, W> {
     }
 }
 
+/// Writes the snapshot of a registry in memory, and returns its length. `path` is named in errors.
+pub(crate) fn write_registry(
+    out: impl Write,
+    path: &Path,
+    db: &RegistrationDb,
+    applied_state: &[u8],
+) -> Result<u64> {
+    let mut writer = SnapshotWriter::begin(out, path, db.state_hash(), applied_state)?;
+    for row in db.rows() {
+        writer.write_row(&row.key(), &row.value()?)?;
+    }
+    for topic in db.topics() {
+        writer.write_topic(topic, &db.encode_topic(topic)?.unwrap_or_default())?;
+    }
+    Ok(writer.finish()?.1)
+}
+
 /// Reads a snapshot of `length` bytes written by [`SnapshotWriter`].
 pub(crate) fn read(input: impl Read, length: u64, path: &Path) -> Result<DecodedSnapshot> {
     let mut reader = SnapshotReader::begin(input, length, path)?;
@@ -324,16 +341,8 @@ mod tests {
     }
 
     fn encode(db: &RegistrationDb, applied_state: &[u8]) -> Vec<u8> {
-        let mut writer =
-            SnapshotWriter::begin(Vec::new(), path(), db.state_hash(), applied_state).unwrap();
-        for row in db.rows() {
-            writer.write_row(&row.key(), &row.value().unwrap()).unwrap();
-        }
-        for topic in db.topics() {
-            let packed = db.encode_topic(topic).unwrap().unwrap();
-            writer.write_topic(topic, &packed).unwrap();
-        }
-        let (bytes, length) = writer.finish().unwrap();
+        let mut bytes = Vec::new();
+        let length = write_registry(&mut bytes, path(), db, applied_state).unwrap();
         assert_eq!(bytes.len() as u64, length);
         bytes
     }

@@ -130,6 +130,29 @@ fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space
     });
 }
 
+#[test]
+fn a_member_whose_own_log_fills_its_disk_purges_it() {
+    let Some(disk) = mount_or_skip() else {
+        return;
+    };
+    let mut member = Member::single(&["--snapshot-count=1000000"]);
+    member.data_path = disk.dir.join("data");
+    member.start_and_wait();
+    let mut nsqd = member.connect_nsqd("h1");
+    // This makes the log longer than a segment, and leaves the registry small.
+    let line = |number: u64| {
+        let command = ["REGISTER", "UNREGISTER"][number as usize / 1_000 % 2];
+        format!("{command} {:064} {:054}#ephemeral", 0, number % 1_000)
+    };
+    nsqd.pipeline_in_windows(&Vec::from_iter((0..46_000).map(line)), 1_000);
+    assert!(member.snapshot_files().is_empty());
+
+    disk.fill(500_000);
+    member.wait_for_log("disk full");
+    member.wait_for_log("disk space regained");
+    member.create_topic("after");
+}
+
 /// Every write goes through the leader, so its full disk must not affect the whole cluster.
 #[test]
 fn a_leader_whose_disk_fills_transfers_leadership() {

@@ -1,7 +1,9 @@
-/* Lets the writes of a program that is started with LD_PRELOAD fail with ENOSPC, except those of its log and its vote.
+/* Lets the writes of a program that is started with LD_PRELOAD fail with ENOSPC. Those of its log and its vote
+ * fail only if the path names them.
  *
  * While the file SHORTAGE_FILE exists, it has two numbers and a path: how many writes below that path still succeed, and
- * how many fail after them. Each failure adds a byte to the file FAILURES_FILE. */
+ * how many fail after them. Each failure adds a byte to the file FAILURES_FILE. With -1 failures, the writes block
+ * until the file is removed. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -19,13 +21,15 @@ static int fails_at(const char *path) {
     static atomic_long writes;
     char text[PATH_MAX] = {0}, prefix[PATH_MAX];
     long successes, failures;
-    if (path[0] != '/' || strstr(path, "/log/") || strstr(path, "/mark")) return 0;
+    if (path[0] != '/') return 0;
     int file = syscall(SYS_openat, AT_FDCWD, getenv("SHORTAGE_FILE"), O_RDONLY);
     if (file < 0) return 0;
     long length = read(file, text, sizeof text - 1);
     close(file);
     if (length <= 0 || sscanf(text, "%ld %ld %[^\n]", &successes, &failures, prefix) != 3) return 0;
     if (strncmp(path, prefix, strlen(prefix)) != 0) return 0;
+    if ((strstr(path, "/log/") && !strstr(prefix, "/log/")) || (strstr(path, "/mark") && !strstr(prefix, "/mark"))) return 0;
+    while (failures < 0 && access(getenv("SHORTAGE_FILE"), F_OK) == 0) usleep(10000);
     long number = writes++ - successes;
     if (number < 0 || number >= failures) return 0;
     file = syscall(SYS_openat, AT_FDCWD, getenv("FAILURES_FILE"), O_WRONLY | O_CREAT | O_APPEND, 0600);

@@ -2,10 +2,11 @@
 //! write, for a moment or for long. Its measurements still show free space, as if another program had been faster.
 //!
 //! The member keeps running and serves lookups, does not retry in a busy loop, and recovers by itself. If it is killed
-//! at any point, it has every acknowledged write after its restart.
+//! at any point, even without snapshot files, it has every acknowledged write after its restart. A restart while the disk
+//! is full does not wait for the tables.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,9 @@ use crate::support::member::Member;
 use crate::support::{compile_library, wait_until};
 
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/long/disk/shortages.c");
+
+const SHORTAGE_FILE: &str = "shortage";
+const FAILURES_FILE: &str = "failures";
 
 /// The member whose disk runs full. The first member leads.
 const VICTIM: usize = 2;
@@ -36,10 +40,12 @@ enum Work {
     Installation,
     Backup,
     Repair,
+    /// Replacing snapshot files that a restart would need if the tables were gone.
+    LostSnapshots,
 }
 
 /// Each kind of work with a part of the data path, and about the number of writes that the work makes there.
-const TARGETS: [(Work, &str, u64); 12] = [
+const TARGETS: [(Work, &str, u64); 14] = [
     (Work::Checkpoint, "sled", 1),
     (Work::Snapshot, "sled", 2),
     (Work::Snapshot, "snapshots", 4),
@@ -52,6 +58,8 @@ const TARGETS: [(Work, &str, u64); 12] = [
     (Work::Repair, "sled", 16),
     (Work::Repair, "snapshots", 4),
     (Work::Repair, "", 12),
+    (Work::LostSnapshots, "sled", 1),
+    (Work::LostSnapshots, "", 2),
 ];
 
 #[test]
@@ -59,7 +67,7 @@ fn a_disk_that_runs_full_outside_the_log_only_postpones_work() {
     let dir = tempfile::tempdir().unwrap();
     let library = dir.path().join("shortages.so");
     compile_library(SOURCE, &library);
-    let (seeds, struck) = (seeds::from_environment(24), AtomicU64::new(0));
+    let (seeds, struck) = (seeds::from_environment(28), AtomicU64::new(0));
     seeds::run_in_parallel(seeds.clone(), 3, |seed| {
         struck.fetch_add(play(seed, &library).into(), Ordering::Relaxed);
     });
@@ -67,6 +75,71 @@ fn a_disk_that_runs_full_outside_the_log_only_postpones_work() {
     assert!(
         2 * struck >= seeds.end - seeds.start,
         "only {struck} disks ran full"
+    );
+}
+
+/// Starts a single member with the topic `before`. Returns it, and the file that starts its shortage.
+fn start_single(dir: &Path) -> (Member, PathBuf) {
+    let library = dir.join("shortages.so");
+    compile_library(SOURCE, &library);
+    let mut member = Member::single(&[]);
+    preload(&mut member, &library, dir);
+    member.start_and_wait();
+    member.create_topic("before");
+    (member, dir.join(SHORTAGE_FILE))
+}
+
+#[test]
+fn a_member_that_exits_at_a_quota_may_be_restarted_and_then_waits_for_space() {
+    for part in ["log/", "mark"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut member, shortage_file) = start_single(dir.path());
+        let prefix = member.data_path.canonicalize().unwrap().join(part);
+        fs::write(
+            &shortage_file,
+            format!("0 {} {}", u32::MAX, prefix.display()),
+        )
+        .unwrap();
+        if part == "log/" {
+            member.post("/topic/create?topic=unknown");
+            assert_eq!(member.wait_for_exit(), Some(1), "{}", member.log());
+        } else {
+            // A single member writes no vote while it runs.
+            member.kill();
+        }
+
+        member.start();
+        member.wait_for_log("registry is not loaded until space is freed");
+        let mut nsqd = member.connect_nsqd("h1");
+        nsqd.register_unavailable("orders", "");
+        member.wait_until_lists("orders", &["h1"]);
+        fs::remove_file(&shortage_file).unwrap();
+        wait_until("the member has recovered", || {
+            let topics = member.linearizable_topics().unwrap_or_default();
+            ["before", "orders"]
+                .iter()
+                .all(|topic| topics.contains(&topic.to_string()))
+        });
+    }
+}
+
+#[test]
+fn a_blocked_write_is_reported_like_a_blocked_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, shortage_file) = start_single(dir.path());
+    let log = member.data_path.canonicalize().unwrap().join("log/");
+    fs::write(&shortage_file, format!("0 -1 {}", log.display())).unwrap();
+    member.post("/topic/create?topic=blocked");
+    member.wait_for_log("disk sync has not finished");
+    fs::remove_file(&shortage_file).unwrap();
+}
+
+fn preload(member: &mut Member, library: &Path, dir: &Path) {
+    member.shell_prelude = format!(
+        "export LD_PRELOAD='{}' SHORTAGE_FILE='{}' FAILURES_FILE='{}'",
+        library.display(),
+        dir.join(SHORTAGE_FILE).display(),
+        dir.join(FAILURES_FILE).display()
     );
 }
 
@@ -80,19 +153,15 @@ fn play(seed: u64, library: &Path) -> bool {
     );
     println!("seed {seed}: {work:?}, {failures} failures after {successes} writes below {part:?}");
     let dir = tempfile::tempdir().unwrap();
-    let [shortage_file, failures_file] = ["shortage", "failures"].map(|name| dir.path().join(name));
+    let [shortage_file, failures_file] =
+        [SHORTAGE_FILE, FAILURES_FILE].map(|name| dir.path().join(name));
     let snapshot_count = if work == Work::Checkpoint {
         10_000
     } else {
         SNAPSHOT_COUNT
     };
     let mut cluster = Cluster::prepare(3, &[&format!("--snapshot-count={snapshot_count}")]);
-    cluster.members[VICTIM].shell_prelude = format!(
-        "export LD_PRELOAD='{}' SHORTAGE_FILE='{}' FAILURES_FILE='{}'",
-        library.display(),
-        shortage_file.display(),
-        failures_file.display()
-    );
+    preload(&mut cluster.members[VICTIM], library, dir.path());
     cluster.start_and_wait();
     cluster.transfer_leadership_to(0);
     let _nsqd = cluster.members[0].register_nsqd("h1", "orders", "billing");
@@ -121,14 +190,27 @@ fn play(seed: u64, library: &Path) -> bool {
     let limit = started_at.elapsed().as_secs() * MAX_FAILURES_PER_SECOND;
     assert!(failed < limit, "seed {seed}: {failed} writes have failed");
 
-    let is_killed = random.percent_chance(33);
+    let is_killed = work == Work::LostSnapshots || random.percent_chance(50);
+    let restarts_while_full = is_killed && random.percent_chance(66);
     if is_killed {
         victim.kill();
     }
-    fs::remove_file(&shortage_file).unwrap();
-    if is_killed {
+    if restarts_while_full {
         victim.start();
-    } else {
+        if part == "sled" {
+            assert_eq!(victim.wait_for_topics(), topics, "seed {seed}");
+        } else {
+            victim.get_with_retry("/ping");
+            // The response depends on whether the start has to wait.
+            let mut nsqd = victim.connect_nsqd("h1");
+            nsqd.pipeline(["REGISTER orders billing".to_string()]).ok();
+            victim.wait_until_lists("orders", &["h1"]);
+        }
+    }
+    fs::remove_file(&shortage_file).unwrap();
+    if is_killed && !restarts_while_full {
+        victim.start();
+    } else if !is_killed {
         wait_for_rewrite(victim);
         let copy = victim.data_path.join("sled.damaged");
         assert!(
@@ -196,6 +278,20 @@ fn cause(work: Work, cluster: &Cluster, fill_disk: impl FnOnce()) {
             // The log was never purged, so a restart needs neither of them.
             fs::remove_file(victim.data_path.join("sled/db")).unwrap();
             fs::remove_dir_all(victim.data_path.join("snapshots")).unwrap();
+        }
+        Work::LostSnapshots => {
+            let mut number = 100;
+            wait_until("the member has purged its log", || {
+                leader.create_topics(number..number + SNAPSHOT_COUNT);
+                number += SNAPSHOT_COUNT;
+                victim.status_field("purged_index").as_u64() > Some(0)
+            });
+            // The next snapshot must write these to the tables first.
+            leader.create_topics(number..number + 3);
+            victim.pause();
+            fill_disk();
+            fs::remove_dir_all(victim.data_path.join("snapshots")).unwrap();
+            victim.resume();
         }
     }
 }
