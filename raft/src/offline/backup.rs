@@ -171,7 +171,7 @@ impl ReadyBackup {
     pub async fn write(self, path: &Path) -> Result<()> {
         let path = path.to_path_buf();
         run_blocking(move || {
-            let mut file = AtomicFile::create(&path)?;
+            let mut file = AtomicFile::create_shared(&path)?;
             let mut contents = self.header.chain(self.snapshot.take(self.snapshot_bytes));
             let copied = std::io::copy(&mut contents, &mut file);
             copied.map_err(raftlookupd_storage::Error::io("write", file.temp_path()))?;

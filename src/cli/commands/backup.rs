@@ -262,7 +262,7 @@ impl Destination {
         }
         // Keep a symbolic link, and replace its target.
         let real = std::fs::canonicalize(file).unwrap_or_else(|_| PathBuf::from(file));
-        AtomicFile::create(&real)
+        AtomicFile::create_shared(&real)
             .map(Destination::RegularFile)
             .map_err(storage_error)
     }

@@ -25,7 +25,7 @@ use raftlookupd_raft::Networks;
 use crate::auth::{Scope, hex};
 use crate::cli::output::{print_note, print_text};
 use crate::cli::secrets::authority::{Authority, CA_LIFETIME};
-use crate::cli::secrets::private_files::{self, PrivateFile};
+use crate::cli::secrets::private_files::{self, NewDirectories, PrivateFile};
 use crate::cli::secrets::token;
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
@@ -83,6 +83,13 @@ struct Plan {
 /// Writes the files, and prints the remaining steps.
 pub(crate) fn run(command: &InitCommand) -> Result<(), CliError> {
     let directory = ClusterDirectory::new(&command.directory);
+    let mut new_directories = NewDirectories::default();
+    if command.add.is_none() && command.replace.is_none() && !command.renew {
+        // Only an existing directory can be locked. The plan checks it again.
+        directory.check_unused()?;
+        new_directories.create(directory.root())?;
+    }
+    let _lock = directory.lock();
     let mut plan = if let Some(member) = &command.add {
         plan_addition(&directory, member, command.expires)?
     } else if let Some(member) = &command.replace {

@@ -17,37 +17,58 @@ pub(crate) type PrivateFile = (PathBuf, String);
 /// The files get their names in the given order, and only after all are on the disk. So a full disk or a missing
 /// permission replaces nothing, and leaves nothing behind.
 pub(crate) fn write_all(files: &[PrivateFile]) -> Result<(), CliError> {
-    let mut new_directories = Vec::new();
-    let written = files
+    let mut new_directories = NewDirectories::default();
+    let stage_file = |(path, content): &PrivateFile| {
+        new_directories.create(path.parent().unwrap_or(path))?;
+        stage(path, content).map_err(CliError::other)
+    };
+    let staged = files
         .iter()
-        .map(|(path, content)| stage(path, content, &mut new_directories))
-        .collect::<Result<Vec<_>, _>>()
-        .and_then(|staged| staged.into_iter().try_for_each(commit));
-    if written.is_err() {
-        for directory in new_directories.iter().rev() {
-            // The error of the write is the one to report.
+        .map(stage_file)
+        .collect::<Result<Vec<_>, _>>()?;
+    staged
+        .into_iter()
+        .try_for_each(commit)
+        .map_err(CliError::other)
+}
+
+/// The directories that a command has created. Dropping this removes those that are still empty.
+#[derive(Default)]
+pub(crate) struct NewDirectories(Vec<PathBuf>);
+
+impl NewDirectories {
+    /// Creates a directory and its parents with mode 700, unless they exist.
+    pub(crate) fn create(&mut self, path: &Path) -> Result<(), CliError> {
+        let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
+        for directory in missing.into_iter().rev() {
+            match DirBuilder::new().mode(0o700).create(directory) {
+                Ok(()) => self.0.push(directory.into()),
+                // Another process was faster.
+                Err(_) if directory.is_dir() => {}
+                Err(error) => {
+                    return Err(CliError::other(format!(
+                        "cannot create {}: {error}",
+                        directory.display()
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for NewDirectories {
+    fn drop(&mut self) {
+        for directory in self.0.iter().rev() {
             let _ = fs::remove_dir(directory);
         }
     }
-    written.map_err(CliError::other)
 }
 
-/// Writes a file under its temporary name, and records the directories that it had to create.
-fn stage<'a>(
-    path: &'a Path,
-    content: &str,
-    new_directories: &mut Vec<&'a Path>,
-) -> Result<AtomicFile, String> {
-    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
-    let missing: Vec<_> = path.ancestors().skip(1).take_while(is_missing).collect();
-    for directory in missing.into_iter().rev() {
-        DirBuilder::new()
-            .mode(0o700)
-            .create(directory)
-            .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
-        new_directories.push(directory);
-    }
-    let mut file = AtomicFile::create(path).map_err(|error| error.to_string())?;
+/// Writes a file under its temporary name.
+fn stage(path: &Path, content: &str) -> Result<AtomicFile, String> {
+    let mut file = AtomicFile::create_shared(path).map_err(|error| error.to_string())?;
     file.write_all(content.as_bytes())
         .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     file.sync().map_err(|error| error.to_string())?;

@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::fs::sync::{sync_all, sync_dir};
@@ -91,6 +93,9 @@ pub(crate) fn parse_file_number(name: &str, extension: &str) -> Option<u64> {
 /// use the suffix: an operator's `orders.tmp` must survive a backup to `orders`.
 pub const TEMP_SUFFIX: &str = ".raftlookupd.tmp";
 
+/// A temporary file that nobody has written to for this long counts as abandoned.
+const MAX_TEMP_FILE_AGE: Duration = Duration::from_secs(3600);
+
 /// A file that is written under a temporary name, and renamed into place by [`commit`](Self::commit). Dropping it
 /// before that removes it.
 #[derive(Debug)]
@@ -102,22 +107,35 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates the temporary file, readable only by its owner. Replaces one left by an earlier attempt.
+    /// Creates the temporary file, readable only by its owner, in a directory that this process has locked. Replaces one
+    /// left by an earlier attempt.
     ///
     /// # Errors
     /// [`Error::Io`] if it cannot be created.
     pub fn create(path: &Path) -> Result<AtomicFile> {
-        let name = path.file_name().ok_or_else(|| {
-            let nameless = io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name");
-            Error::io("create", path)(nameless)
-        })?;
-        let mut temp_path = OsString::from(name);
-        temp_path.push(TEMP_SUFFIX);
-        let temp_path = path.with_file_name(temp_path);
+        let temp_path = temp_path_of(path, "")?;
+        // If this fails, so does the creation.
+        let _ = std::fs::remove_file(&temp_path);
+        AtomicFile::create_at(path, temp_path)
+    }
+
+    /// As [`create`](Self::create), for a file that other processes or machines may be writing too. The temporary file
+    /// has a name of its own.
+    ///
+    /// # Errors
+    /// As [`create`](Self::create).
+    pub fn create_shared(path: &Path) -> Result<AtomicFile> {
+        let random = RandomState::new().hash_one(()) as u32;
+        let temp_path = temp_path_of(path, &format!(".{random:08x}"))?;
+        remove_abandoned_temp_files(path);
+        AtomicFile::create_at(path, temp_path)
+    }
+
+    fn create_at(path: &Path, temp_path: PathBuf) -> Result<AtomicFile> {
+        // An exclusive creation follows no link.
         let file = File::options()
-            .create(true)
+            .create_new(true)
             .write(true)
-            .truncate(true)
             .mode(0o600)
             .open(&temp_path)
             .map_err(Error::io("create", &temp_path))?;
@@ -169,6 +187,36 @@ impl AtomicFile {
     }
 }
 
+fn temp_path_of(path: &Path, infix: &str) -> Result<PathBuf> {
+    let name = path.file_name().ok_or_else(|| {
+        let nameless = io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name");
+        Error::io("create", path)(nameless)
+    })?;
+    let name = OsString::from_iter([name, infix.as_ref(), TEMP_SUFFIX.as_ref()]);
+    Ok(path.with_file_name(name))
+}
+
+/// Removes the temporary files for this path that killed processes have left. If one is still in use after all, its
+/// writer fails to rename it, and so damages nothing.
+fn remove_abandoned_temp_files(path: &Path) {
+    let prefix = format!("{}.", path.file_name().unwrap_or_default().display());
+    for entry in std::fs::read_dir(parent_dir(path))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if name.starts_with(&prefix)
+            && name.ends_with(TEMP_SUFFIX)
+            && age() > Some(MAX_TEMP_FILE_AGE)
+        {
+            // A leftover only takes space.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+}
+
 /// Whether a directory was not synced because that is unsupported or forbidden there, and not because a write failed.
 fn cannot_sync_dirs(error: &io::Error) -> bool {
     use rustix::io::Errno;
@@ -200,7 +248,7 @@ impl Write for AtomicFile {
 impl Drop for AtomicFile {
     fn drop(&mut self) {
         if self.file.take().is_some() {
-            // A leftover only takes space, and the next attempt replaces it.
+            // A leftover only takes space, and a later attempt removes it.
             let _ = std::fs::remove_file(&self.temp_path);
         }
     }
@@ -373,6 +421,37 @@ mod tests {
         file.write_all(b"new").unwrap();
         file.commit().unwrap();
         assert_eq!(std::fs::read(path).unwrap(), b"new");
+    }
+
+    #[test]
+    fn overlapping_writers_do_not_touch_each_others_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        let [mut first, mut second, abandoned] =
+            [(); 3].map(|()| AtomicFile::create_shared(&path).unwrap());
+        first.write_all(b"first").unwrap();
+        first.commit().unwrap();
+        second.write_all(b"2nd").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"first");
+        second.commit().unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"2nd");
+
+        let long_ago = std::time::SystemTime::now() - 2 * MAX_TEMP_FILE_AGE;
+        for old in [abandoned.temp_path(), &path] {
+            File::open(old).unwrap().set_modified(long_ago).unwrap();
+        }
+        drop(AtomicFile::create_shared(&path).unwrap());
+        assert_eq!(list_file_names(dir.path()).unwrap(), ["a"]);
+    }
+
+    #[test]
+    fn a_link_with_the_temporary_name_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("a"), dir.path().join("other"));
+        std::fs::write(&other, "kept").unwrap();
+        std::os::unix::fs::symlink(&other, temp_path_of(&path, "").unwrap()).unwrap();
+        AtomicFile::create(&path).unwrap().commit().unwrap();
+        assert_eq!(std::fs::read(other).unwrap(), b"kept");
     }
 
     #[test]

@@ -33,6 +33,34 @@ fn new_cluster() -> TempDir {
     dir
 }
 
+#[test]
+fn runs_at_the_same_time_take_turns() {
+    let dir = tempfile::tempdir().unwrap();
+    let run_all = |commands: [&str; 3]| {
+        let dir = &dir;
+        std::thread::scope(|scope| {
+            let runs = commands.map(|args| scope.spawn(move || init(dir, args).code));
+            let codes = runs.map(|run| run.join().unwrap());
+            codes.iter().filter(|code| **code == Some(0)).count()
+        })
+    };
+    assert_eq!(run_all(["cluster a=host-a b=host-b c=host-c"; 3]), 1);
+    let additions = [
+        "cluster --add d=host-d",
+        "cluster --add e=host-e",
+        "cluster --add f=host-f",
+    ];
+    assert_eq!(run_all(additions), 3);
+    for member in 'a'..='f' {
+        let config = dir
+            .path()
+            .join(format!("cluster/{member}/raftlookupd.toml"));
+        let config = fs::read_to_string(config).unwrap();
+        let lists = |other| config.contains(&format!("{other}=host-{other}:4162"));
+        assert!(('a'..='f').all(lists), "{config}");
+    }
+}
+
 /// Reads all files below a directory, and asserts that only their owner has access to them.
 fn private_files(dir: &Path) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
