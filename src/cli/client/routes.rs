@@ -292,6 +292,18 @@ impl ClusterClient {
             .map(drop)
     }
 
+    /// Fails unless the token may delete. A member checks the token first, and then rejects the request, which has no name.
+    pub(crate) async fn check_may_delete(&self) -> Result<()> {
+        match self.post_idempotent("/channel/delete", &[]).await {
+            Err(error) if error.kind == FailureKind::OutcomeUnknown => Err(CliError::new(
+                FailureKind::Unreachable,
+                "no member has confirmed that the token may delete, so nothing was changed",
+            )),
+            Err(error) if error.kind != FailureKind::Other => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// The request is not repeated, because it could remove what an nsqd has registered since.
     pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
         let path = channel.map_or("/topic/delete", |_| "/channel/delete");

@@ -1,6 +1,7 @@
 //! Deletes a topic or channel from the registry and from the nsqds.
 //!
-//! 1. All nsqds are asked. Without `--force`, the deletion is refused unless it is known to be harmless.
+//! 1. The token is checked, and all nsqds are asked. Without `--force`, the deletion is refused unless it is
+//!    known to be harmless.
 //! 2. Without `--force`, the nsqds delete the name first. If one of them fails, or has got messages since, the registry
 //!    keeps the name, so that consumers still find those messages.
 //! 3. The registry deletes the name, so that no further nsqd learns it.
@@ -58,6 +59,11 @@ enum Deleted {
 impl Deletion<'_> {
     /// After an error, nothing was changed, unless its kind says that the outcome is unknown.
     pub(crate) async fn run(&self) -> Result<Outcome, CliError> {
+        // nsqds check no token, and have their turn before the registry.
+        retry(RETRY_TIMEOUT, async || {
+            self.fleet.cluster.check_may_delete().await
+        })
+        .await?;
         let selection = self.fleet.nsqds_to_change().await?;
         let survey = self.fleet.ask(&selection.to_visit, Some(self.topic)).await;
         self.check(&survey, &selection).await?;

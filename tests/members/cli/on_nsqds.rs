@@ -651,7 +651,7 @@ fn a_deletion_that_loses_the_quorum_after_a_change_does_not_say_that_nothing_was
     let nsqd = ImitatedNsqd::start(&member, &["orders/old"]);
     let port = member.http_port;
     let proxy = mock_http::serve(move |method, target| {
-        if method == "POST" {
+        if method == "POST" && target.contains("topic=") {
             return (503, r#"{"message":"NO_QUORUM"}"#.into());
         }
         let response = http::request_with_long_timeout(port, method, target).unwrap();

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::sync::mpsc;
 
 use chrono::{DateTime, Utc};
@@ -13,6 +14,7 @@ use crate::support::cli::{
 };
 use crate::support::cluster::Cluster;
 use crate::support::http;
+use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
 use crate::support::nsqd::FakeNsqd;
 use crate::support::{WAIT_TIMEOUT, assert_contains, free_port, mock_http, wait_for, wait_until};
@@ -67,6 +69,36 @@ fn tokens_decide_who_may_write() {
         created.code == Some(1) && created.stderr.contains("the token gone does not have")
     });
     member.expect_log_count(message, 1);
+}
+
+/// Starts a member at which anonymous clients have these scopes. Also returns a token that may only read.
+fn start_with_reader(dir: &Path, anonymous: &str) -> (Member, String) {
+    let file = dir.join("auth.toml");
+    fs::write(&file, format!("anonymous = ['{anonymous}']\n")).unwrap();
+    let reader = new_token(&file, "reader", "read");
+    let mut member = Member::single(&[&format!("--auth-file={}", file.display())]);
+    member.start();
+    member.get_with_retry("/readyz");
+    (member, reader)
+}
+
+#[test]
+fn a_deletion_that_the_token_does_not_allow_changes_no_nsqd() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, reader) = start_with_reader(dir.path(), "read");
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/old"]);
+    for token in [&reader, "revoked"] {
+        for command in [
+            "channel delete orders old --on-nsqds",
+            "topic delete orders --on-nsqds",
+            "topic delete orders --on-nsqds --dry-run",
+            "topic delete orders --on-nsqds --force --dry-run",
+        ] {
+            let args = Vec::from_iter(command.split(' '));
+            run_with_token(&member, token, &args).expect_stderr(1, "the scope write");
+            assert!(!nsqd.was_changed(), "{command}");
+        }
+    }
 }
 
 #[test]
