@@ -50,6 +50,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
+use crate::auth::AuthError;
 use crate::auth::AuthFile;
 use crate::logging::Log;
 use crate::logging::upstream;
@@ -68,7 +69,7 @@ use response::LongPollWait;
 use response_pool::ResponsePools;
 
 /// Probes, scrapers and `raftlookupd events --follow` poll these paths every few seconds, so they are logged at debug
-/// level.
+/// level, unless they are denied.
 const POLLED_PATHS: [&str; 6] = [
     "/cluster/health",
     "/cluster/status",
@@ -168,11 +169,12 @@ impl HttpInterface {
             Some(error) => Err(error),
             None => read_body(request).await,
         };
-        let Ok(response) = match request {
+        let Ok(mut response) = match request {
             // A router is always ready.
             Ok(request) => self.router.call(request).await,
             Err(error) => Ok(error.into_response()),
         };
+        let denial = response.extensions_mut().remove::<AuthError>();
         let response = client_quirks::adapt_response(&method, &uri, accept.as_ref(), response);
         let (path, status) = (uri.path(), response.status().as_u16());
         let elapsed = started.elapsed();
@@ -182,8 +184,12 @@ impl HttpInterface {
         });
         let metrics = &self.state.metrics.http;
         metrics.record_request(path, status, processing_time);
-        let is_debug = is_rate_limited || POLLED_PATHS.contains(&path);
+        let is_debug = is_rate_limited || POLLED_PATHS.contains(&path) && denial.is_none();
         upstream::http_request(is_debug, &method, &uri, status, remote, elapsed);
+        // The line above has the format of nsqlookupd, which has no place for a token.
+        if let Some(AuthError::Forbidden(scope, by)) = denial {
+            tracing::info!(%by, %remote, scope = scope.name(), "request refused: the token lacks the scope");
+        }
         response
     }
 }

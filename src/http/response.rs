@@ -290,10 +290,17 @@ impl From<HttpError> for ApiResponse {
         let error_response = ApiResponse::with_nsq_header(status, Body::from(body))
             .with_header(header::CONTENT_TYPE, JSON_CONTENT_TYPE);
         match error {
-            HttpError::Auth(auth_error) => match HeaderValue::from_str(&auth_error.challenge()) {
-                Ok(challenge) => error_response.with_header(header::WWW_AUTHENTICATE, challenge),
-                Err(_) => error_response,
-            },
+            HttpError::Auth(auth_error) => {
+                let mut response = match HeaderValue::from_str(&auth_error.challenge()) {
+                    Ok(challenge) => {
+                        error_response.with_header(header::WWW_AUTHENTICATE, challenge)
+                    }
+                    Err(_) => error_response,
+                };
+                // For the request's line in the log.
+                response.0.extensions_mut().insert(auth_error);
+                response
+            }
             HttpError::MethodNotAllowed(allow) => {
                 error_response.with_header(header::ALLOW, HeaderValue::from_static(allow))
             }

@@ -102,6 +102,20 @@ fn a_deletion_that_the_token_does_not_allow_changes_no_nsqd() {
 }
 
 #[test]
+fn every_denied_request_is_logged_and_a_weak_token_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, reader) = start_with_reader(dir.path(), "nsqd");
+    for path in ["/metrics", "/events", "/cluster/status", "/cluster/health"] {
+        assert_eq!(member.get(path).unwrap().status, 401);
+        member.wait_for_log(&format!("401 GET {path} (127.0.0.1:"));
+    }
+    run_with_token(&member, &reader, &["events"]).expect_code(0);
+    run_with_token(&member, &reader, &["topic", "create", "orders"]).expect_code(1);
+    member.wait_for_log("request refused: the token lacks the scope by=reader");
+    member.expect_log_count("200 GET /events", 0);
+}
+
+#[test]
 fn each_command_works_with_only_the_scopes_that_the_manual_gives_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
