@@ -1,9 +1,12 @@
-//! Checks that any bytes from a client of the V1 port get the response that the protocol requires.
+//! Checks that any bytes from a client of the V1 port get the response that the protocol requires, and that no response
+//! of an nsqd does harm.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a check says what it expects
 
+use crate::nsqd::client::stats::{NsqdStats, parse_publishers, parse_uptime};
 use crate::nsqd::protocol::identify::{self, MAX_TOTAL_STRING_BYTES};
 use crate::nsqd::protocol::is_valid_name;
 use crate::nsqd::protocol::{Action, Decoder, MAX_LINE_BYTES};
+use crate::text::escape::needs_escape;
 
 /// The codes of all errors.
 const CODES: [&str; 5] = [
@@ -84,6 +87,27 @@ pub fn identify_body(input: &[u8]) {
     assert_eq!(again, Ok((producer, info)));
 }
 
+/// Parses a response of an nsqd's /stats in every way.
+pub fn nsqd_stats(input: &[u8]) {
+    let assert_quotable = |text: &str| assert!(text.len() < 1200 && !text.contains(needs_escape));
+    parse_uptime(input);
+    let publishers = parse_publishers(input).unwrap_or_else(|error| vec![error]);
+    publishers.iter().for_each(|text| assert_quotable(text));
+    let stats = match NsqdStats::parse(input, None) {
+        Ok(stats) => stats,
+        Err(error) => return assert_quotable(&error),
+    };
+    stats.received();
+    assert_quotable(stats.illness().unwrap_or_default());
+    for topic in &stats.topics {
+        assert!(is_valid_name(topic.name.as_bytes()) && stats.topic(&topic.name).is_some());
+        for channel in &topic.channels {
+            assert!(is_valid_name(channel.name.as_bytes()) && topic.has_channel(&channel.name));
+            channel.messages();
+        }
+    }
+}
+
 #[test]
 fn seeds() {
     use raftlookupd_test_kit::seeds;
@@ -106,4 +130,12 @@ fn seeds() {
         b"GET /ping HTTP/1.1\r\n\r\n".to_vec(),
     ];
     seeds::run("v1_connection", v1_connection, &connections);
+
+    let responses = [
+        r#"{"health":"NOK \u001b[2J","producers":[{"remote_address":"a\nb"}],"topics":[{"topic_name":"t","depth":-1,"message_count":3,"paused":true,"channels":[{"channel_name":"c","depth":1,"in_flight_count":2,"deferred_count":3,"client_count":1,"clients":[{}]}]}]}"#,
+        r#"{"health":{"":{"":{"":0}}},"producers":[[],{}],"topics":[["a",0,0,[{}],false,[["b",0,0,0,0,0,[]]]]]}"#,
+        r#"{"topics":[{"topic_name":"\u001b","depth":0,"channels":null}]}"#,
+        "nsqd v1.3.0\nuptime 1h0m2.5s\n\nHealth: OK",
+    ];
+    seeds::run("nsqd_stats", nsqd_stats, &responses.map(Vec::from));
 }

@@ -481,8 +481,7 @@ impl ClusterClient {
             _ => ENDPOINT_CHECK_TIMEOUT,
         };
         let sent = self.send(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
-        let info = serde_json::from_slice::<Value>(&sent.await?.body).unwrap_or_default();
-        if info.get("tcp_port").is_some() {
+        if response::is_nsqd_info(&sent.await?.body) {
             let reason = "it is an nsqd: use the HTTP address of a member";
             return Err(CliError::new(FailureKind::WrongServer, reason));
         }

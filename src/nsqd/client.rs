@@ -3,9 +3,11 @@
 //! Anybody may have registered these addresses, so they are untrusted: requests carry no token, and are never sent to
 //! an address that serves cloud credentials.
 //!
-//! `stats` parses an nsqd's statistics, and `channels` creates channels without losing waiting messages.
+//! `json` limits the memory for parsing, `stats` parses an nsqd's statistics, and `channels` creates channels without
+//! losing waiting messages.
 
 pub(crate) mod channels;
+mod json;
 pub(crate) mod stats;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,6 +26,7 @@ use crate::api::Producer;
 use crate::http_client::dial::{Dialer, RESOLVE_TIMEOUT, resolve};
 use crate::http_client::{BufferedResponse, HttpClient, RequestError};
 use crate::net::address::{host_defect, is_loopback, join_host_port};
+use crate::text::escape::escape;
 use channels::TopicRequests;
 use stats::NsqdStats;
 
@@ -37,6 +40,9 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Enough for about 25,000 channels.
 pub(crate) const MAX_STATS_BYTES: usize = 8 << 20;
+
+/// Commands resolve each address in an nsqd's list of lookupds.
+const MAX_LOOKUPDS: usize = 256;
 
 /// How much of an nsqd's own text an error quotes.
 const MAX_QUOTED_CHARS: usize = 120;
@@ -220,7 +226,10 @@ impl NsqdClient {
     /// The nsqd's lookupds, as `host:port`.
     pub(crate) async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
         let list: Option<Vec<String>> = self.get(LOOKUPDS_PATH).await?;
-        Ok(list.unwrap_or_default())
+        match list.unwrap_or_default() {
+            list if list.len() <= MAX_LOOKUPDS => Ok(list),
+            _ => Err(format!("it lists more than {MAX_LOOKUPDS} lookupds").into()),
+        }
     }
 
     /// Replaces the nsqd's list of lookupds. The change lasts until the nsqd restarts.
@@ -276,9 +285,8 @@ impl NsqdClient {
                 WORK_TIMEOUT,
             )
             .await?;
-        stats::parse_publishers(&response.body).map_err(|reason| {
-            format!("its statistics do not list them: {}", shorten(&reason)).into()
-        })
+        stats::parse_publishers(&response.body)
+            .map_err(|reason| format!("its statistics do not list them: {reason}").into())
     }
 
     async fn fetch_stats(
@@ -292,7 +300,7 @@ impl NsqdClient {
             .send(Method::GET, &target, Vec::new(), max_bytes, WORK_TIMEOUT)
             .await?;
         NsqdStats::parse(&response.body, topic)
-            .map_err(|reason| format!("its statistics are invalid: {}", shorten(&reason)).into())
+            .map_err(|reason| format!("its statistics are invalid: {reason}").into())
     }
 
     /// For how long the process has been running; `None` if it does not say. `topic` only makes the response smaller.
@@ -527,9 +535,10 @@ fn require_success(port: u16, response: BufferedResponse) -> Result<BufferedResp
     })
 }
 
-/// Limits a text of an nsqd that a message quotes.
+/// Limits and escapes a text of an nsqd, so that a message can quote it.
 pub(crate) fn shorten(text: &str) -> String {
-    text.chars().take(MAX_QUOTED_CHARS).collect()
+    let start: String = text.chars().take(MAX_QUOTED_CHARS).collect();
+    escape(&start).into()
 }
 
 impl From<String> for NsqdError {

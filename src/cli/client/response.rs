@@ -177,9 +177,20 @@ fn staleness(headers: &HeaderMap) -> Option<Duration> {
 fn lacks_leader(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct WithLeader {
-        leader: Value,
+        // Without this attribute, a missing field would count as `null`.
+        #[serde(deserialize_with = "Option::deserialize")]
+        leader: Option<IgnoredAny>,
     }
-    serde_json::from_slice(body).is_ok_and(|WithLeader { leader }| leader.is_null())
+    serde_json::from_slice(body).is_ok_and(|WithLeader { leader }| leader.is_none())
+}
+
+/// Whether a response to /info comes from an nsqd.
+pub(super) fn is_nsqd_info(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Info {
+        tcp_port: Option<IgnoredAny>,
+    }
+    serde_json::from_slice(body).is_ok_and(|Info { tcp_port }| tcp_port.is_some())
 }
 
 /// Whether this is the 503 response of /cluster/health: the cluster is unhealthy, but the request has not failed.

@@ -475,7 +475,7 @@ async fn apply_change(
     change: &ListChange,
     members: &AssignableMembers,
 ) -> Result<Vec<String>, CliError> {
-    let to_error = |reason: String| CliError::other(reason).context(&nsqd.name);
+    let to_error = |reason: String| CliError::other(reason).context(escape(&nsqd.name));
     let entries = nsqd.state.lookupds.iter();
     let old: Vec<String> = entries.map(|entry| entry.address.clone()).collect();
     let added = change.added.iter().filter_map(|name| members.get(name));
@@ -523,7 +523,7 @@ async fn check_change(
         let outcome = restore_list(&nsqd, &list).await;
         let reason =
             format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
-        return Err(CliError::other(reason).context(&nsqd.name));
+        return Err(CliError::other(reason).context(escape(&nsqd.name)));
     }
     print_note(&format!("updated {}", escape(&nsqd.name)));
     Ok(())

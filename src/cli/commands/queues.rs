@@ -19,7 +19,7 @@ use crate::cli::fleet::survey::Scope;
 use crate::cli::names::parse_topic_or_channel;
 use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
 use crate::error::{CliError, FailureKind};
-use crate::nsqd::client::{NsqdError, shorten};
+use crate::nsqd::client::NsqdError;
 use crate::text::escape::escape;
 
 /// Shows the messages and consumers of each channel, across all nsqds
@@ -169,10 +169,7 @@ fn describe_publishers(publishers: Result<Vec<String>, NsqdError>) -> Option<Str
         Ok(addresses) => Some(format!(
             "the nsqd still has {}, so more messages may arrive: {}",
             pluralize(addresses.len(), "connected publisher"),
-            join_some(
-                addresses.iter().map(|address| shorten(address)),
-                addresses.len()
-            )
+            join_some(addresses.iter().cloned(), addresses.len())
         )),
         Err(error) => Some(format!(
             "cannot tell whether publishers are connected to the nsqd: {error}"

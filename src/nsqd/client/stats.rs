@@ -1,10 +1,12 @@
-//! Parses the response of nsqd's /stats. PURE.
+//! Parses the response of nsqd's /stats. Its texts are shortened and escaped here, also those in errors. PURE.
 
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
 
+use super::json::{self, list_or_null, or_none};
+use super::shorten;
 use crate::nsqd::protocol::is_valid_name;
 use crate::text::durations::parse_duration;
 
@@ -58,10 +60,12 @@ impl NsqdStats {
     /// Parses a response, and keeps this topic, or all.
     pub(crate) fn parse(body: &[u8], only_topic: Option<&str>) -> Result<NsqdStats, String> {
         let mut stats: NsqdStats =
-            serde_json::from_slice(body).map_err(|error| error.to_string())?;
+            json::parse(body).map_err(|error| shorten(&error.to_string()))?;
+        stats.health = stats.health.as_deref().map(shorten);
         stats
             .topics
             .retain(|topic| only_topic.is_none_or(|only| only == topic.name));
+        stats.topics.shrink_to_fit();
         sort_and_check(&mut stats.topics, |topic| &topic.name)?;
         for topic in &mut stats.topics {
             sort_and_check(&mut topic.channels, |channel| &channel.name)?;
@@ -99,7 +103,7 @@ impl NsqdStats {
 }
 
 /// Returns the age of the process from the text form of the statistics, which nsqd measures on its monotonic clock.
-pub(super) fn parse_uptime(body: &[u8]) -> Option<Duration> {
+pub(crate) fn parse_uptime(body: &[u8]) -> Option<Duration> {
     let text = String::from_utf8_lossy(body);
     // The first paragraph is about the process. Later lines have text that clients choose.
     let mut lines = text.lines().take_while(|line| !line.is_empty());
@@ -107,7 +111,7 @@ pub(super) fn parse_uptime(body: &[u8]) -> Option<Duration> {
 }
 
 /// Returns the addresses of the clients that have published over their TCP connections, from statistics with clients.
-pub(super) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
+pub(crate) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
     #[derive(Deserialize)]
     struct Stats {
         #[serde(deserialize_with = "list_or_null")]
@@ -118,11 +122,11 @@ pub(super) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
         #[serde(default)]
         remote_address: String,
     }
-    let stats: Stats = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    let stats: Stats = json::parse(body).map_err(|error| shorten(&error.to_string()))?;
     Ok(stats
         .producers
         .into_iter()
-        .map(|publisher| publisher.remote_address)
+        .map(|publisher| shorten(&publisher.remote_address))
         .collect())
 }
 
@@ -175,28 +179,14 @@ impl ChannelStats {
 }
 
 fn sort_and_check<T>(items: &mut [T], name: fn(&T) -> &str) -> Result<(), String> {
-    items.sort_by(|left, right| name(left).cmp(name(right)));
+    items.sort_unstable_by(|left, right| name(left).cmp(name(right)));
     let mut previous = None;
     for name in items.iter().map(name) {
         if !is_valid_name(name.as_bytes()) || previous.replace(name) == Some(name) {
-            return Err(format!("a name is invalid or repeated: {name}"));
+            return Err(format!("a name is invalid or repeated: {}", shorten(name)));
         }
     }
     Ok(())
-}
-
-/// Go encodes an empty list as `null`. A missing field stays an error, or any JSON object would pass for an empty nsqd.
-fn list_or_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<Vec<T>, D::Error> {
-    Option::deserialize(deserializer).map(Option::unwrap_or_default)
-}
-
-/// Reads a field that is not needed, so that an unexpected value does not make all statistics invalid.
-fn or_none<'de, D: serde::Deserializer<'de>, T: DeserializeOwned>(
-    deserializer: D,
-) -> Result<Option<T>, D::Error> {
-    serde_json::Value::deserialize(deserializer).map(|value| serde_json::from_value(value).ok())
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use crate::cli::fleet::delivery::Delivery;
 use crate::cli::fleet::hints::{RECONNECT_ADVICE, RETIREMENT_GUIDE};
 use crate::cli::fleet::survey::FleetSurvey;
 use crate::cli::output::{format_command, join_some, pluralize};
-use crate::nsqd::client::shorten;
 use crate::nsqd::client::stats::NsqdStats;
 
 /// A member or a command that was lost while it created channels leaves their topic paused.
@@ -221,10 +220,7 @@ fn check_incomplete_channel(queue: &Queue<'_>, survey: &FleetSurvey) -> Option<F
 
 /// Returns a warning for an nsqd that reports an error. It is only a warning, because nsqd keeps an error that is long gone.
 fn check_health(nsqd: &str, stats: &NsqdStats) -> Option<Finding> {
-    let problem = format!(
-        "reports that it is unhealthy: {}",
-        shorten(stats.illness()?)
-    );
+    let problem = format!("reports that it is unhealthy: {}", stats.illness()?);
     let advice = "Check the nsqd's disk, because it may refuse or lose messages. It reports this until its next successful write.";
     Some(Finding::new(Kind::NsqdUnhealthy, nsqd, problem, advice))
 }
