@@ -44,6 +44,11 @@ const MAX_NAMES_WITH_FAILURES: usize = MAX_NAMES / 2;
 /// Limits the nsqds without a session that are kept for their pause notes.
 const MAX_DISCONNECTED_NSQDS: usize = 1_024;
 
+/// Limits the size of the pause notes, for one nsqd and for all. A note repeats the nsqd's identity, and typically takes
+/// 300 bytes. It is normally dropped within milliseconds, before the nsqd's next topic is paused.
+const MAX_NOTE_BYTES_PER_NSQD: usize = 4 << 10;
+const MAX_NOTE_BYTES: usize = 512 << 10;
+
 /// How long slow nsqds can keep another one unlisted. A late listing does less harm than missed messages, so it is long.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -402,15 +407,47 @@ impl Scheduler {
 
 /// The pause notes.
 impl Scheduler {
-    /// Call this before the pause is requested.
+    /// Call this before the pause is requested. Returns `false` if there is no room for a note, which forbids the pause.
+    #[must_use]
     pub(super) fn note_pause(
         &mut self,
         now: Time,
         key: NsqdKey,
         topic: &Arc<str>,
         is_for_gap: bool,
-    ) {
-        self.change(key, |nsqd| nsqd.note_pause(now, topic, is_for_gap));
+    ) -> bool {
+        let is_noted = self
+            .nsqds
+            .get(&key)
+            .is_some_and(|nsqd| nsqd.has_pause_note(topic));
+        let has_room = is_noted || self.make_room_for_note(key);
+        if has_room {
+            self.change(key, |nsqd| nsqd.note_pause(now, topic, is_for_gap));
+        }
+        has_room
+    }
+
+    /// Returns whether this nsqd may get another note. The oldest nsqds without a session give way to it, or whoever has
+    /// posed as them could prevent all pauses for days.
+    fn make_room_for_note(&mut self, key: NsqdKey) -> bool {
+        let Some(nsqd) = self.nsqds.get(&key) else {
+            return false;
+        };
+        let bytes = nsqd.bytes_per_note();
+        if self.note_bytes(&self.keys_of(&nsqd.id)) + bytes > MAX_NOTE_BYTES_PER_NSQD {
+            return false;
+        }
+        while self.note_bytes(&self.paused) + bytes > MAX_NOTE_BYTES {
+            if !self.remove_oldest_disconnected() {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn note_bytes<'a>(&self, keys: impl IntoIterator<Item = &'a NsqdKey>) -> usize {
+        let nsqds = keys.into_iter().filter_map(|key| self.nsqds.get(key));
+        nsqds.map(Nsqd::note_bytes).sum()
     }
 
     /// Records what a plan with an unpause has left behind.
@@ -506,15 +543,17 @@ impl Scheduler {
             self.queue(priority).insert((at, key));
         }
         set_member(&mut self.disconnected, key, !is_connected);
-        if self.disconnected.len() > MAX_DISCONNECTED_NSQDS
-            && let Some(oldest) = self
-                .disconnected
-                .iter()
-                .find(|key| !self.visits.contains_key(key))
-        {
-            self.remove(*oldest);
+        if self.disconnected.len() > MAX_DISCONNECTED_NSQDS {
+            self.remove_oldest_disconnected();
         }
         Some(result)
+    }
+
+    /// Returns whether there was one.
+    fn remove_oldest_disconnected(&mut self) -> bool {
+        let mut keys = self.disconnected.iter().copied();
+        let oldest = keys.find(|key| !self.visits.contains_key(key));
+        oldest.map(|key| self.remove(key)).is_some()
     }
 
     /// Forgets an nsqd that has no session, and is not being visited.
@@ -544,5 +583,52 @@ fn set_member(set: &mut BTreeSet<NsqdKey>, key: NsqdKey, is_member: bool) {
         set.insert(key);
     } else {
         set.remove(&key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Time = Duration::ZERO;
+
+    /// Opens a session of the nsqd with this port, and notes as many pauses as possible. Returns their number.
+    fn fill(scheduler: &mut Scheduler, session: u64, tcp_port: i64, hostname: &str) -> usize {
+        let nsqd = Producer {
+            hostname: hostname.into(),
+            tcp_port,
+            ..Producer::default()
+        };
+        let (session, destination) = (SessionId(session), None);
+        scheduler.open(NOW, session, Target { nsqd, destination });
+        let key = NsqdKey::Session(session);
+        let topics = (0..100).map(|number| Arc::from(format!("{number:064}")));
+        topics
+            .filter(|topic| scheduler.note_pause(NOW, key, topic, true))
+            .count()
+    }
+
+    #[test]
+    fn the_notes_of_one_nsqd_are_limited_across_its_sessions() {
+        let mut scheduler = Scheduler::new(1, 0);
+        assert!((8..20).contains(&fill(&mut scheduler, 1, 4150, "host")));
+        assert_eq!(fill(&mut scheduler, 2, 4150, "host"), 0);
+        assert_eq!(fill(&mut scheduler, 3, 4250, &"\u{1}".repeat(1_000)), 0);
+        // A topic that has its note can be paused again.
+        let (key, topic) = (NsqdKey::Session(SessionId(1)), format!("{:064}", 0));
+        assert!(scheduler.note_pause(NOW, key, &topic.into(), true));
+    }
+
+    #[test]
+    fn all_notes_are_limited_and_those_without_a_session_give_way() {
+        let mut scheduler = Scheduler::new(1, 0);
+        let hostname = "h".repeat(3_000);
+        let counts =
+            Vec::from_iter((1..200).map(|id| fill(&mut scheduler, id, id as i64, &hostname)));
+        assert_eq!((counts[0], counts[198]), (1, 0));
+        assert!(serde_json::to_vec(&scheduler.pause_notes()).unwrap().len() <= MAX_NOTE_BYTES);
+
+        scheduler.close(SessionId(1));
+        assert_eq!(fill(&mut scheduler, 200, 200, &hostname), 1);
     }
 }

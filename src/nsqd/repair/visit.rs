@@ -259,7 +259,13 @@ impl<E: Environment> Visitor<'_, E> {
         }
         if plan.needs_pause {
             // If this process dies from here on, the next one finishes the repair.
-            repair.update(|scheduler, now| scheduler.note_pause(now, key, topic, !gets_undeclared));
+            if !repair
+                .update(|scheduler, now| scheduler.note_pause(now, key, topic, !gets_undeclared))
+            {
+                // An error would end the visit before it reaches the topics that are still paused.
+                repair.record_skipped(topic, "there is no room to record another pause");
+                return Ok(Vec::new());
+            }
             repair.wait_until_saved().await;
         }
         let mut observer = Observer {

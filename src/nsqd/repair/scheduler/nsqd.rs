@@ -1,5 +1,6 @@
 //! Holds what the scheduler knows about one nsqd: what its topics need, and when it has to be visited. PURE.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,9 @@ const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The note of an nsqd that never responds again is dropped after this time.
 const PAUSE_NOTE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
+/// What a stored note has beside its [`Target`], with the longest name of a topic.
+const MAX_NOTE_OVERHEAD_BYTES: usize = 100;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Priority {
     Urgent,
@@ -48,6 +52,7 @@ pub(super) struct Nsqd {
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     gaps: BTreeMap<Arc<str>, Gap>,
     pauses: BTreeMap<Arc<str>, Pause>,
+    bytes_per_note: OnceCell<usize>,
     health: Health,
     /// When the next check or retry is due.
     check_at: Time,
@@ -150,6 +155,7 @@ impl Nsqd {
             new_topics: BTreeMap::new(),
             gaps: BTreeMap::new(),
             pauses: BTreeMap::new(),
+            bytes_per_note: OnceCell::new(),
             health: Health::Unchecked,
             check_at: now + FIRST_CHECK_DELAY,
             task_at: None,
@@ -279,7 +285,7 @@ impl Nsqd {
             new_since: new_topic.map(|topic| topic.due_at),
             prior_listing: new_topic.map(|topic| topic.prior_listing),
             gap: gap.map(|gap| gap.channels.clone()).unwrap_or_default(),
-            has_pause_note: self.pauses.contains_key(topic),
+            has_pause_note: self.has_pause_note(topic),
             paused_for_undeclared: self
                 .pauses
                 .get(topic)
@@ -414,6 +420,22 @@ impl Nsqd {
 
     pub(super) fn pause_count(&self) -> usize {
         self.pauses.len()
+    }
+
+    pub(super) fn has_pause_note(&self, topic: &str) -> bool {
+        self.pauses.contains_key(topic)
+    }
+
+    /// The most that one of its notes takes in the file.
+    pub(super) fn bytes_per_note(&self) -> usize {
+        let target_bytes = || serde_json::to_vec(&*self.target).map_or(0, |json| json.len());
+        *self
+            .bytes_per_note
+            .get_or_init(|| target_bytes() + MAX_NOTE_OVERHEAD_BYTES)
+    }
+
+    pub(super) fn note_bytes(&self) -> usize {
+        self.pauses.len() * self.bytes_per_note()
     }
 
     pub(super) fn pause_notes(&self) -> impl Iterator<Item = PauseNote> {
