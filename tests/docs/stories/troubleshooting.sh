@@ -9,4 +9,12 @@ shows 'raftlookupd explain orders' 'nsqd1:4150 is not listed for orders: it is t
 shows 'raftlookupd doctor' 'nsqd1:4150: '
 
 # Members have different registries
+stop_all
+rm -r "$world"/host[1-3]
+use_machines
+secure_cluster
+eventually raftlookupd topic create orders
+eventually raftlookupd topic delete orders
 run 'raftlookupd backup --stale'
+if grep -F unencrypted "$output"; then exit 1; fi
+cat host1.events host2.events | grep -F delete
