@@ -69,7 +69,7 @@ impl LogStore {
         }
     }
 
-    /// Uses read leases of another duration than the default.
+    /// Sets the duration of read leases, which only the simulation varies. The hold of the vote is that long too.
     pub(crate) fn with_lease_duration(self, duration: Duration) -> Self {
         let mut leases = self.read_state.leases();
         leases.set_duration(duration);

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use raftlookupd_raft::{Error, NodeHandle};
 use raftlookupd_storage::event::Event;
 
-use super::context::{now, running_host};
+use super::context::{Time, now, running_host};
 use super::observer;
 use creates::Creates;
 use cycles::Cycles;
@@ -144,6 +144,12 @@ impl Clients {
         let history = &mut *self.0.lock();
         history.running.insert(member.into());
         history.creates.record_start(member, now());
+    }
+
+    pub fn new(lease_duration: Time) -> Clients {
+        let clients = Clients::default();
+        clients.0.lock().creates.lease_duration = lease_duration;
+        clients
     }
 
     pub fn record_crash(&self, member: &str) {

@@ -5,6 +5,7 @@
 
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::Alarm;
+use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::types::LeaderId;
 use raftlookupd_storage::registry::values::MemberId;
 
@@ -123,11 +124,15 @@ impl World {
         if let Some(process) = process.filter(|_| is_alone) {
             let is_rollback = |alarm: &Alarm| alarm.kind() == "rolled_back";
             let has_alarm = process.inspect(|node| node.alarms().iter().any(is_rollback));
-            let read = process.spawn(|node: NodeHandle| async move {
+            let serves = process.spawn(|node: NodeHandle| async move {
+                let write = Event::CreateTopic {
+                    topic: "second".into(),
+                };
                 node.barrier(CLIENT_TIMEOUT).await.is_ok()
+                    || node.write(write, None, CLIENT_TIMEOUT).await.is_ok()
             });
             assert!(
-                has_alarm == Some(true) && self.wait_for(read) == Some(false),
+                has_alarm == Some(true) && self.wait_for(serves) == Some(false),
                 "{} leads a second cluster, although the others call it",
                 name(host)
             );

@@ -48,13 +48,13 @@ impl Entries {
         }
     }
 
-    pub fn is_committed(&self, entry: LogId) -> bool {
+    pub fn is_known_committed(&self, entry: LogId) -> bool {
         let committed = self.committed.get(entry.index as usize);
         committed.is_some_and(|(committed, _)| *committed == entry)
     }
 
     /// Whether this entry is committed, even if no member has relied on that yet.
-    pub fn is_decided(&self, entry: LogId) -> bool {
+    pub fn is_committed(&self, entry: LogId) -> bool {
         match self.committed.get(entry.index as usize) {
             Some((committed, _)) => *committed == entry,
             None => self.find_committer(entry).is_some(),
@@ -64,8 +64,8 @@ impl Entries {
     /// Whether the log that ends with `last` contains this entry.
     pub fn contains(&self, mut last: Option<LogId>, entry: LogId) -> bool {
         while let Some(later) = last.filter(|last| last.index > entry.index) {
-            if self.is_committed(later) {
-                return self.is_committed(entry);
+            if self.is_known_committed(later) {
+                return self.is_known_committed(entry);
             }
             last = self.known[&later].previous;
         }
@@ -93,13 +93,13 @@ impl Entries {
         let is_majority = |voters| has_majority(voters, &holders);
         // Once a joint configuration is committed, the leader may have gone on to the new voters alone.
         sets.next().is_some_and(is_majority)
-            && (self.is_committed(membership) || sets.all(is_majority))
+            && (self.is_known_committed(membership) || sets.all(is_majority))
     }
 
     /// The entries that are not known to be committed, of the log that ends with this entry, in order.
     pub fn uncommitted_up_to(&self, last: LogId) -> Vec<LogId> {
         let log = std::iter::successors(Some(last), |id| self.known[id].previous);
-        let mut entries: Vec<LogId> = log.take_while(|id| !self.is_committed(*id)).collect();
+        let mut entries: Vec<LogId> = log.take_while(|id| !self.is_known_committed(*id)).collect();
         entries.reverse();
         entries
     }

@@ -11,7 +11,7 @@
 //! | **Lasting commits** | No truncation, purge or start removes a committed entry before a durable snapshot has replaced it. |
 //! | **One change at a time** | A leader writes a membership entry only after it has committed an entry of its own. |
 //! | **Stored votes** | A member's vote never falls, not even in a restart. A member sends only under its stored vote, and neither has nor sends an entry of a later leader. |
-//! | **Informed votes** | A member votes only for a log that is as new as each committed entry that has ever been durable under its id. |
+//! | **Informed votes** | A member votes only for a log that is as new as each committed entry that has ever been durable under its id, and that it got from the entry's own leader. |
 //! | **Durable truncations** | A truncation is durable before the member appends an entry or installs a snapshot. |
 //! | **Consistent starts** | After a start, the log is durable and continues the registry, and the membership is the last one in that log. |
 //! | **Node identity** | A node id belongs to one data path, and a member starts under it only after its admission is committed. |
@@ -129,7 +129,7 @@ impl Invariants {
             }
             Observation::Truncated(first) => {
                 assert!(
-                    !self.entries.is_decided(first),
+                    !self.entries.is_committed(first),
                     "lasting commits: {first} is committed, but truncated"
                 );
                 self.entries.file_systems[host].await_truncation(first.index);
@@ -165,7 +165,7 @@ impl Invariants {
         let is_admitted = self.entries.memberships.iter().any(|(entry, membership)| {
             membership.get_node(&id).is_some_and(|node| node.instance == instance)
                 // The first entry is the same in every log.
-                && (entry.index == 0 || self.entries.is_decided(*entry))
+                && (entry.index == 0 || self.entries.is_committed(*entry))
         });
         assert!(
             is_admitted,
@@ -200,7 +200,7 @@ impl Invariants {
         let mut stored = file_system
             .entries_on_this_disk(self.members[&host].id)
             .into_iter();
-        if let Some(entry) = stored.rfind(|entry| self.entries.is_decided(*entry)) {
+        if let Some(entry) = stored.rfind(|entry| self.entries.is_committed(*entry)) {
             assert!(
                 is_in_log(entry),
                 "lasting commits: a start has lost {entry}, and the log ends with {last_entry:?}"
@@ -213,7 +213,7 @@ impl Invariants {
         let id = self.members[&host].id;
         let stored = self.entries.file_systems[host].entries_of(id).into_iter();
         let mut newer = stored.filter(|entry| Some(*entry) > last_entry);
-        if let Some(entry) = newer.find(|entry| self.entries.is_decided(*entry)) {
+        if let Some(entry) = newer.find(|entry| self.entries.is_committed(*entry)) {
             panic!("informed votes: member {id} has stored {entry}, but votes for {last_entry:?}");
         }
     }
@@ -253,6 +253,7 @@ impl Invariants {
             self.check_truncation_is_durable(host);
             let member = self.members[&host];
             assert_not_later(Some(id), member.vote);
+            // A copy of an earlier leader's entry does not count towards its commit (the paper, figure 8).
             if id.leader_id == member.vote.leader_id {
                 self.entries.file_systems[host].await_entry(id, member.id, bytes.clone());
             }

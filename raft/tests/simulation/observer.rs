@@ -45,7 +45,8 @@ pub fn with<T>(access: impl FnOnce(&mut Observer) -> T) -> T {
     OBSERVER.with_borrow_mut(access)
 }
 
-/// Stops checking the invariants, in a script that restores a quorum from old copies. Nothing else may opt out.
+/// Stops checking the invariants, in a script that restores a quorum from old copies. The only other exemption is
+/// for the steps of an [`OnlyVoter`] that has elected itself.
 pub fn allow_fork_of_restored_quorum() {
     with(|observer| observer.has_forked = true);
 }

@@ -179,7 +179,7 @@ impl World {
         let mut world = World {
             hosts: std::array::from_fn(new_host),
             network: Network::new(settings.max_delay),
-            clients: Clients::default(),
+            clients: Clients::new(settings.lease_duration),
             is_idle: false,
             voters: (0..settings.voters).collect(),
             pending_change: None,

@@ -13,7 +13,6 @@ use std::ops::Range;
 
 use super::Moment;
 use crate::context::{SECOND, Time};
-use crate::world::MAX_LEASE_DURATION;
 
 /// A leader drops requests after five seconds, by clocks that differ a little.
 const MAX_REQUEST_AGE: Time = 6 * SECOND;
@@ -35,6 +34,7 @@ pub fn index_of(topic: &str) -> usize {
 
 #[derive(Default)]
 pub struct Creates {
+    pub lease_duration: Time,
     writes: Vec<Write>,
     /// The results of the reads, by their number of topics. Each says for each write whether it is included.
     reads: BTreeMap<usize, Vec<bool>>,
@@ -124,7 +124,7 @@ impl Creates {
             // A read lease outlives the leader that has granted it.
             if write
                 .leader_crashed_at
-                .is_some_and(|at| at + 2 * MAX_LEASE_DURATION < began_at)
+                .is_some_and(|at| at + 2 * self.lease_duration < began_at)
                 || write
                     .given_up_at
                     .is_some_and(|at| at + MAX_REQUEST_AGE < latest_write_at)
@@ -149,7 +149,10 @@ fn is_subset(part: &[bool], whole: &[bool]) -> bool {
 
 /// Two writes that have begun by moment 1, and have not ended.
 fn concurrent_writes() -> Creates {
-    let mut creates = Creates::default();
+    let mut creates = Creates {
+        lease_duration: crate::world::LEASE_DURATION,
+        ..Creates::default()
+    };
     creates.begin(0, 0);
     creates.begin(1, 0);
     creates

@@ -134,6 +134,7 @@ fn restore_only_voter(has_lost_disk: bool, way_out: impl Fn(&mut World)) {
             world.run_for(duration);
             assert!(!world.confirms_read(0) && !world.commits_within(0, "second", SECOND));
             let health = world.health(0).unwrap();
+            // The age counts from the start, which itself takes a part of the first three seconds.
             assert!(health.leader.is_none() && health.staleness.as_secs() >= 2);
             let alarm = health
                 .alarms

@@ -7,7 +7,8 @@ use crate::faults::LinkFault;
 use crate::properties::HEALTH_DELAY;
 
 /// The next probe of a link comes within five seconds, and the link counts as broken three seconds later. The leader, which
-/// still commits over its old connections, resigns after seven more, and the election takes one.
+/// still commits over its old connections, resigns after seven more, and the election takes one. One more second is for the
+/// intervals of these checks.
 const POOR_LINKS_RECOVERY_TIMEOUT: Time = 17 * SECOND;
 
 #[test]
