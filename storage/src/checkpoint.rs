@@ -91,6 +91,7 @@ struct Inner {
     is_stopping: AtomicBool,
     /// Whether the tables are given up. It can be read while `state` is locked for a write to the disk.
     is_given_up: AtomicBool,
+    is_rewrite_requested: AtomicBool,
 }
 
 struct OpenTables {
@@ -170,6 +171,7 @@ impl CheckpointStore {
             write_finished: Condvar::new(),
             is_stopping: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
+            is_rewrite_requested: AtomicBool::new(false),
         }))
     }
 
@@ -243,10 +245,19 @@ impl CheckpointStore {
         )
     }
 
-    /// Whether new tables would fit, judging by the newest snapshot. Measures the disk.
-    pub fn may_fit(&self) -> bool {
-        let content_bytes = self.0.snapshots.newest_size().unwrap_or(0);
-        self.check_fits(OldTables::Discard, content_bytes).is_ok()
+    /// Asks for a [rewrite](Self::take_rewrite_request) of tables that are given up, and returns `true`, if they would fit
+    /// beside another snapshot. Judges by the newest snapshot, and measures the disk.
+    pub fn request_rewrite_if_it_fits(&self) -> bool {
+        // Otherwise, the tables could take the room of the snapshot that frees the log.
+        let content_bytes = self.0.snapshots.newest_size().unwrap_or(0) * 4 / 3;
+        let fits = self.check_fits(OldTables::Discard, content_bytes).is_ok();
+        self.0.is_rewrite_requested.store(fits, Ordering::Relaxed);
+        fits
+    }
+
+    /// Whether the caller should now [install](Self::install) the registry in place of tables that are given up.
+    pub fn take_rewrite_request(&self) -> bool {
+        self.0.is_rewrite_requested.swap(false, Ordering::Relaxed) && self.is_given_up()
     }
 
     /// Loads the registry and its applied state; `None` if nothing was ever written.

@@ -3,7 +3,7 @@
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
 //! when a write needs a page that cannot be read, or when the tables are copied for a snapshot. Tables that are
-//! [given up](CheckpointStore::is_given_up) cost nothing either, and each snapshot first tries to rewrite them.
+//! [given up](CheckpointStore::is_given_up) cost nothing either, and are rewritten once the disk has room.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,12 +111,14 @@ impl CheckpointWriter {
     }
 
     fn needs_rewrite(&self) -> bool {
-        let is_given_up = self.store.is_given_up();
-        if !is_given_up && self.store.are_files_missing() {
+        if self.store.is_given_up() {
+            return self.store.take_rewrite_request();
+        }
+        if self.store.are_files_missing() {
             tracing::error!("the files of the registry's tables were deleted: rewriting them");
             self.scrub_report.record_table_damage();
         }
-        is_given_up || self.scrub_report.are_tables_damaged()
+        self.scrub_report.are_tables_damaged()
     }
 
     /// Replaces the tables, or gives them up.

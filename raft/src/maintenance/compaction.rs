@@ -1,14 +1,15 @@
 //! Takes snapshots, and purges the log up to them (thesis, 5.1).
 //!
 //! The log is purged only up to the second newest snapshot. A member that was down briefly then needs no snapshot, and
-//! the registry survives damage to the newest file. A disk that is almost full cannot afford that: it has its whole log
-//! purged, without waiting for further entries, which it may refuse.
+//! the registry survives damage to the newest file. A member whose disk is almost full does not wait for further entries,
+//! which it may refuse. It purges its whole log, provided that its tables are a second copy, or that the disk is full.
 //!
 //! Backups take snapshots too, but purge nothing. So entries are counted from the last compaction, and not from the
 //! newest snapshot.
 
 use std::time::Duration;
 
+use raftlookupd_storage::checkpoint::CheckpointStore;
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::{MAX_SEGMENT_BYTES, RaftLog};
 
@@ -32,6 +33,7 @@ pub(crate) struct Compaction {
     pub(crate) raft: Raft,
     pub(crate) log: RaftLog,
     pub(crate) snapshots: SnapshotFiles,
+    pub(crate) tables: CheckpointStore,
     /// The number of entries between two snapshots.
     pub(crate) entries_per_snapshot: u64,
     /// The number of log bytes between two snapshots.
@@ -49,6 +51,14 @@ fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) ->
     index(metrics.snapshot).min(kept_up_to)
 }
 
+/// Makes snapshots leave the log its room, except while the disk is too full for appends. Runs until the member stops.
+pub(crate) async fn keep_log_reserve(snapshots: SnapshotFiles, is_full: impl Fn() -> bool) {
+    loop {
+        snapshots.set_log_growing(!is_full());
+        tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
+    }
+}
+
 impl Compaction {
     /// Takes snapshots until the member stops. A disk that is full is also almost full.
     pub(crate) async fn run(self, is_almost_full: impl Fn() -> bool, is_full: impl Fn() -> bool) {
@@ -58,7 +68,6 @@ impl Compaction {
         loop {
             tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
             let bytes = self.log.live_bytes();
-            self.snapshots.set_log_growing(!is_full());
             retained_bytes = bytes.min(retained_bytes);
             let metrics = self.raft.metrics().borrow().clone();
             let compacted = last_compaction
@@ -71,7 +80,8 @@ impl Compaction {
             if !is_urgent && !self.is_due(entries, bytes - retained_bytes) {
                 continue;
             }
-            match self.compact(&metrics, is_urgent).await {
+            let purges_all = || is_urgent && (is_full() || !self.tables.is_given_up());
+            match self.compact(&metrics, purges_all).await {
                 Some(true) => {
                     last_compaction = Some(index(metrics.last_applied));
                     retained_bytes = self.log.live_bytes();
@@ -93,9 +103,9 @@ impl Compaction {
             || (entries >= self.entries_per_snapshot && worthwhile)
     }
 
-    /// Takes a snapshot, and purges the log up to the previous one, or up to the new one if that is urgent. Returns
+    /// Takes a snapshot, and purges the log up to the previous one, or up to the new one if `purges_all`. Returns
     /// whether the snapshot was taken, or `None` if Raft has stopped.
-    async fn compact(&self, metrics: &RaftMetrics, is_urgent: bool) -> Option<bool> {
+    async fn compact(&self, metrics: &RaftMetrics, purges_all: impl Fn() -> bool) -> Option<bool> {
         self.raft.trigger().snapshot().await.ok()?;
         let waiting = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let applied = metrics.last_applied;
@@ -106,7 +116,7 @@ impl Compaction {
         if taken.await.is_err() {
             return Some(false);
         }
-        let up_to = if is_urgent {
+        let up_to = if purges_all() {
             self.snapshots.newest()
         } else {
             self.snapshots.second_newest()
@@ -129,6 +139,7 @@ mod tests {
             raft: member.raft.clone(),
             log: member.store.log(),
             snapshots: member.store.snapshots(),
+            tables: member.store.checkpoint(),
             entries_per_snapshot: 10,
             log_bytes_per_snapshot: 1_000,
         }
@@ -148,7 +159,7 @@ mod tests {
                 member.apply_next().await;
                 member.apply_next().await;
                 let metrics = member.raft.metrics().borrow().clone();
-                assert_eq!(compaction.compact(&metrics, is_urgent).await, Some(true));
+                assert_eq!(compaction.compact(&metrics, || is_urgent).await, Some(true));
                 // openraft handles its requests in order, so it has purged the log when it responds to this one.
                 member.raft.with_raft_state(|_| ()).await.unwrap();
                 assert_eq!(member.store.log().purged_index(), expected);

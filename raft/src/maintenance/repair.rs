@@ -55,7 +55,7 @@ impl Repair {
             if self.tables.is_given_up()
                 && has_room()
                 && Instant::now() >= next_rewrite_at
-                && self.may_tables_fit().await
+                && self.request_rewrite().await
             {
                 // The request fails only if Raft has stopped, which another task reports.
                 let _ = self.raft.trigger().snapshot().await;
@@ -65,9 +65,12 @@ impl Repair {
         }
     }
 
-    async fn may_tables_fit(&self) -> bool {
+    async fn request_rewrite(&self) -> bool {
         let tables = self.tables.clone();
-        matches!(run_blocking(move || Ok(tables.may_fit())).await, Ok(true))
+        matches!(
+            run_blocking(move || Ok(tables.request_rewrite_if_it_fits())).await,
+            Ok(true)
+        )
     }
 
     /// Returns as soon as the data path is intact. Passes the problem to `on_delay` for as long as that is overdue.

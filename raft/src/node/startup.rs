@@ -92,6 +92,11 @@ impl OpenedMember {
             config.min_free_bytes,
             config.max_memory_bytes,
         );
+        if resource_limits.has_room_to_append() {
+            // A member that would exit at its first append waits for space instead, or it would be restarted in a loop.
+            let log = store.log();
+            run_blocking(move || Ok(log.check_can_grow()?)).await?;
+        }
         let (identity_file, identity) = IdentityFile::open(
             &config.data_path,
             &config.name,

@@ -80,7 +80,7 @@ impl Store {
         if let Some(loaded) = self.preloaded_registry.lock().take() {
             return Ok(loaded);
         }
-        let plan = self.plan_recovery(&index_of)?;
+        let mut plan = self.plan_recovery(&index_of)?;
         // A damaged snapshot must not count as the newest, since the new tables may end before it.
         for index in &plan.damaged_snapshots {
             self.snapshots.set_aside(*index);
@@ -89,7 +89,9 @@ impl Store {
         let index = applied_state.map_or(Ok(None), &index_of)?;
         match self.write_tables(&plan, index) {
             // The member runs without tables. Those of an earlier format must be gone before the version is raised.
-            Err(error) if error.is_shortage() && self.format == FORMAT_VERSION => {}
+            Err(error) if error.is_shortage() && self.format == FORMAT_VERSION => {
+                plan.registry.rebuild_reason = None;
+            }
             written => written?,
         }
         self.ensure_snapshot_covers_log(&plan.registry, index)?;

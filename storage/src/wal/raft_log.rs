@@ -297,6 +297,16 @@ impl RaftLog {
         Ok(self.shared.state.lock().committed.clone())
     }
 
+    /// Tries out whether the log can grow, and leaves it as it was. The free space does not show a quota.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it cannot.
+    pub fn check_can_grow(&self) -> Result<()> {
+        let active = &self.shared.writer.lock().active;
+        let path = self.shared.segments.path(active.number);
+        super::segments::check_can_grow(&active.file).map_err(Error::io("extend", &path))
+    }
+
     /// The reason why writes are refused; `None` if they are not.
     pub fn write_failure(&self) -> Option<String> {
         let writable = self.shared.gate.check_open();

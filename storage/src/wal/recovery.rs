@@ -257,12 +257,7 @@ fn erase_tail(
             "the last write to the log was interrupted; its incomplete record was cut off"
         );
     }
-    let space = disk_space(dir).ok();
-    if space.is_some_and(|space| space.has_room_for_segment()) {
-        // The free space does not show a quota. Without this check, the member would exit again at its next append.
-        segments::check_can_grow(&file).map_err(Error::io("extend", &path))?;
-    }
-    let is_disk_full = space.is_some_and(|space| space.free_bytes < MIN_START_BYTES);
+    let is_disk_full = disk_space(dir).is_ok_and(|space| space.free_bytes < MIN_START_BYTES);
     let file_len =
         erase_from(&file, end, is_disk_full).map_err(Error::io("erase the end of", &path))?;
     sync_dir(dir)?;
