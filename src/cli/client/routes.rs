@@ -299,8 +299,8 @@ impl ClusterClient {
                 FailureKind::Unreachable,
                 "no member has confirmed that the token may delete, so nothing was changed",
             )),
-            Err(error) if error.kind != FailureKind::Other => Err(error),
-            _ => Ok(()),
+            Err(error) if error.reason.contains("MISSING_ARG_TOPIC") => Ok(()),
+            checked => checked.map(drop),
         }
     }
 
