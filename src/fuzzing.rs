@@ -2,6 +2,7 @@
 //! of an nsqd does harm.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a check says what it expects
 
+use crate::nsqd::client::parse_refusal;
 use crate::nsqd::client::stats::{NsqdStats, parse_publishers, parse_uptime};
 use crate::nsqd::protocol::identify::{self, MAX_TOTAL_STRING_BYTES};
 use crate::nsqd::protocol::is_valid_name;
@@ -91,6 +92,7 @@ pub fn identify_body(input: &[u8]) {
 pub fn nsqd_stats(input: &[u8]) {
     let assert_quotable = |text: &str| assert!(text.len() < 1200 && !text.contains(needs_escape));
     parse_uptime(input);
+    assert_quotable(&parse_refusal(4151, 500, input).to_string());
     let publishers = parse_publishers(input).unwrap_or_else(|error| vec![error]);
     publishers.iter().for_each(|text| assert_quotable(text));
     let stats = match NsqdStats::parse(input, None) {
@@ -135,6 +137,7 @@ fn seeds() {
         r#"{"health":"NOK \u001b[2J","producers":[{"remote_address":"a\nb"}],"topics":[{"topic_name":"t","depth":-1,"message_count":3,"paused":true,"channels":[{"channel_name":"c","depth":1,"in_flight_count":2,"deferred_count":3,"client_count":1,"clients":[{}]}]}]}"#,
         r#"{"health":{"":{"":{"":0}}},"producers":[[],{}],"topics":[["a",0,0,[{}],false,[["b",0,0,0,0,0,[]]]]]}"#,
         r#"{"topics":[{"topic_name":"\u001b","depth":0,"channels":null}]}"#,
+        r#"{"message":"TLS_REQUIRED\r","https_port":4152}"#,
         "nsqd v1.3.0\nuptime 1h0m2.5s\n\nHealth: OK",
     ];
     seeds::run("nsqd_stats", nsqd_stats, &responses.map(Vec::from));

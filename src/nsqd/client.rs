@@ -205,7 +205,7 @@ impl NsqdClient {
         if announced == nsqd.address() && info.version == nsqd.version && !is_other_machine {
             return Ok(());
         }
-        let (version, announced) = (shorten(&info.version), shorten(&announced));
+        let (version, announced) = (quotable(&info.version), quotable(&announced));
         Err(NsqdError::OtherNsqd(format!(
             "another nsqd {version}, which announces {announced}"
         )))
@@ -520,9 +520,17 @@ fn require_success(port: u16, response: BufferedResponse) -> Result<BufferedResp
     if response.status.is_success() {
         return Ok(response);
     }
-    let refusal: Refusal = serde_json::from_slice(&response.body).unwrap_or_default();
-    let status = response.status.as_u16();
-    Err(match &*refusal.message {
+    Err(parse_refusal(
+        port,
+        response.status.as_u16(),
+        &response.body,
+    ))
+}
+
+/// Interprets the error response of the nsqd at this port.
+pub(crate) fn parse_refusal(port: u16, status: u16, body: &[u8]) -> NsqdError {
+    let refusal: Refusal = json::parse(body).unwrap_or_default();
+    match &*refusal.message {
         "TLS_REQUIRED" => NsqdError::TlsRequired(refusal.https_port),
         "TOPIC_NOT_FOUND" | "CHANNEL_NOT_FOUND" => NsqdError::NotFound,
         // These come from a proxy, which may or may not have passed the request on.
@@ -531,12 +539,12 @@ fn require_success(port: u16, response: BufferedResponse) -> Result<BufferedResp
             reason: format!("it answers {status}"),
         },
         "" => format!("it answers {status}").into(),
-        message => format!("it answers {status} {}", shorten(message)).into(),
-    })
+        message => format!("it answers {status} {}", quotable(message)).into(),
+    }
 }
 
 /// Limits and escapes a text of an nsqd, so that a message can quote it.
-pub(crate) fn shorten(text: &str) -> String {
+pub(crate) fn quotable(text: &str) -> String {
     let start: String = text.chars().take(MAX_QUOTED_CHARS).collect();
     escape(&start).into()
 }

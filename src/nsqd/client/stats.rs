@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::json::{self, list_or_null, or_none};
-use super::shorten;
+use super::quotable;
 use crate::nsqd::protocol::is_valid_name;
 use crate::text::durations::parse_duration;
 
@@ -60,8 +60,8 @@ impl NsqdStats {
     /// Parses a response, and keeps this topic, or all.
     pub(crate) fn parse(body: &[u8], only_topic: Option<&str>) -> Result<NsqdStats, String> {
         let mut stats: NsqdStats =
-            json::parse(body).map_err(|error| shorten(&error.to_string()))?;
-        stats.health = stats.health.as_deref().map(shorten);
+            json::parse(body).map_err(|error| quotable(&error.to_string()))?;
+        stats.health = stats.health.as_deref().map(quotable);
         stats
             .topics
             .retain(|topic| only_topic.is_none_or(|only| only == topic.name));
@@ -122,11 +122,11 @@ pub(crate) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
         #[serde(default)]
         remote_address: String,
     }
-    let stats: Stats = json::parse(body).map_err(|error| shorten(&error.to_string()))?;
+    let stats: Stats = json::parse(body).map_err(|error| quotable(&error.to_string()))?;
     Ok(stats
         .producers
         .into_iter()
-        .map(|publisher| shorten(&publisher.remote_address))
+        .map(|publisher| quotable(&publisher.remote_address))
         .collect())
 }
 
@@ -183,7 +183,7 @@ fn sort_and_check<T>(items: &mut [T], name: fn(&T) -> &str) -> Result<(), String
     let mut previous = None;
     for name in items.iter().map(name) {
         if !is_valid_name(name.as_bytes()) || previous.replace(name) == Some(name) {
-            return Err(format!("a name is invalid or repeated: {}", shorten(name)));
+            return Err(format!("a name is invalid or repeated: {}", quotable(name)));
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use crate::cli::commands::doctor::evidence::{Evidence, MemberReport, ProbeResult
 use crate::cli::commands::doctor::kind::Kind;
 use crate::cli::fleet::selection::is_hidden_without_members;
 use crate::net::address::{is_loopback_host, split_host_port};
-use crate::nsqd::client::shorten;
+use crate::nsqd::client::quotable;
 
 /// The length of a container's id, which Docker uses as the container's host name.
 const CONTAINER_ID_LEN: usize = 12;
@@ -77,7 +77,7 @@ fn describe_machine(nsqd: &Producer) -> String {
         split_host_port(&nsqd.remote_address).map_or(&*nsqd.remote_address, |(host, _)| host);
     match &*nsqd.hostname {
         "" => format!("registered from {source}"),
-        name => format!("host {}, registered from {source}", shorten(name)),
+        name => format!("host {}, registered from {source}", quotable(name)),
     }
 }
 
