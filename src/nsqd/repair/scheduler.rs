@@ -427,8 +427,8 @@ impl Scheduler {
         has_room
     }
 
-    /// Returns whether this nsqd may get another note. The oldest nsqds without a session give way to it, or whoever has
-    /// posed as them could prevent all pauses for days.
+    /// Returns whether this nsqd may get another note. The nsqds with the most notes give way to it, or whoever poses as
+    /// them could prevent all pauses.
     fn make_room_for_note(&mut self, key: NsqdKey) -> bool {
         let Some(nsqd) = self.nsqds.get(&key) else {
             return false;
@@ -438,9 +438,14 @@ impl Scheduler {
             return false;
         }
         while self.note_bytes(&self.paused) + bytes > MAX_NOTE_BYTES {
-            if !self.remove_oldest_disconnected() {
+            let idle = self
+                .paused
+                .iter()
+                .filter(|key| !self.visits.contains_key(key));
+            let Some(largest) = idle.max_by_key(|key| self.note_bytes([*key])) else {
                 return false;
-            }
+            };
+            self.change(*largest, Nsqd::forget_pauses);
         }
         true
     }
@@ -543,17 +548,15 @@ impl Scheduler {
             self.queue(priority).insert((at, key));
         }
         set_member(&mut self.disconnected, key, !is_connected);
-        if self.disconnected.len() > MAX_DISCONNECTED_NSQDS {
-            self.remove_oldest_disconnected();
+        if self.disconnected.len() > MAX_DISCONNECTED_NSQDS
+            && let Some(oldest) = self
+                .disconnected
+                .iter()
+                .find(|key| !self.visits.contains_key(key))
+        {
+            self.remove(*oldest);
         }
         Some(result)
-    }
-
-    /// Returns whether there was one.
-    fn remove_oldest_disconnected(&mut self) -> bool {
-        let mut keys = self.disconnected.iter().copied();
-        let oldest = keys.find(|key| !self.visits.contains_key(key));
-        oldest.map(|key| self.remove(key)).is_some()
     }
 
     /// Forgets an nsqd that has no session, and is not being visited.
@@ -620,15 +623,14 @@ mod tests {
     }
 
     #[test]
-    fn all_notes_are_limited_and_those_without_a_session_give_way() {
+    fn all_notes_are_limited_and_the_largest_give_way() {
         let mut scheduler = Scheduler::new(1, 0);
-        let hostname = "h".repeat(3_000);
-        let counts =
-            Vec::from_iter((1..200).map(|id| fill(&mut scheduler, id, id as i64, &hostname)));
-        assert_eq!((counts[0], counts[198]), (1, 0));
-        assert!(serde_json::to_vec(&scheduler.pause_notes()).unwrap().len() <= MAX_NOTE_BYTES);
-
-        scheduler.close(SessionId(1));
-        assert_eq!(fill(&mut scheduler, 200, 200, &hostname), 1);
+        let small = fill(&mut scheduler, 1, 4150, &"h".repeat(2_000));
+        for id in 2..200 {
+            assert_eq!(fill(&mut scheduler, id, id as i64, &"h".repeat(3_000)), 1);
+        }
+        let notes = scheduler.pause_notes();
+        assert!(serde_json::to_vec(&notes).unwrap().len() <= MAX_NOTE_BYTES);
+        assert_eq!((small, notes[0].target.nsqd.tcp_port), (1, 4150));
     }
 }

@@ -373,6 +373,10 @@ impl Nsqd {
         }
     }
 
+    pub(super) fn forget_pauses(&mut self) {
+        self.pauses.clear();
+    }
+
     fn add_task_at(&mut self, at: Time) {
         self.task_at = Some(self.task_at.map_or(at, |first| first.min(at)));
     }
