@@ -85,11 +85,11 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CliError> {
     let directory = ClusterDirectory::new(&command.directory);
     let mut new_directories = NewDirectories::default();
     if command.add.is_none() && command.replace.is_none() && !command.renew {
-        // Only an existing directory can be locked. The plan checks it again.
-        directory.check_unused()?;
+        // Only an existing directory can be locked, and bad input must not create one. The plan checks it again.
+        check_new_cluster(&directory, command)?;
         new_directories.create(directory.root())?;
     }
-    let _lock = directory.lock();
+    let _lock = private_files::lock_directory(directory.root());
     let mut plan = if let Some(member) = &command.add {
         plan_addition(&directory, member, command.expires)?
     } else if let Some(member) = &command.replace {
@@ -108,7 +108,11 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CliError> {
     print_text(&plan.steps)
 }
 
-fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<Plan, CliError> {
+/// Returns the members of a new cluster, if it can be written to this directory.
+fn check_new_cluster(
+    directory: &ClusterDirectory,
+    command: &InitCommand,
+) -> Result<Vec<Member>, CliError> {
     let ports = Ports::from_base(command.base_port);
     let members = command
         .members
@@ -116,9 +120,13 @@ fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<P
         .map(|text| Member::parse(text, ports).map_err(invalid_member(text)))
         .collect::<Result<Vec<_>, _>>()?;
     directory.check_unused()?;
-    let allow = command.allow.as_deref();
-    members::check_cluster(&members, allow).map_err(usage_error)?;
+    members::check_cluster(&members, command.allow.as_deref()).map_err(usage_error)?;
+    Ok(members)
+}
 
+fn plan_cluster(directory: &ClusterDirectory, command: &InitCommand) -> Result<Plan, CliError> {
+    let members = check_new_cluster(directory, command)?;
+    let allow = command.allow.as_deref();
     let (authority, ca) = Authority::generate()?;
     let admin = token::generate("admin", &token::ALL_SCOPES, None);
     let nsqadmin = token::generate("nsqadmin", &[Scope::Read, Scope::Write], None);

@@ -1,12 +1,13 @@
 //! Writes keys, tokens and the files that belong to them, so that only their owner can read them.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
 
+use crate::cli::output::print_note;
 use crate::error::CliError;
 
 /// A file's path, and its content.
@@ -30,6 +31,20 @@ pub(crate) fn write_all(files: &[PrivateFile]) -> Result<(), CliError> {
         .into_iter()
         .try_for_each(commit)
         .map_err(CliError::other)
+}
+
+/// Waits until no other command uses a directory, and keeps others out until the result is dropped. Returns `None` if
+/// the directory is unreadable, which its next use reports, or if its file system has no locks.
+pub(crate) fn lock_directory(path: &Path) -> Option<File> {
+    // The dot rules out a pipe, whose opening would block.
+    let directory = File::open(path.join(".")).ok()?;
+    if let Err(TryLockError::WouldBlock) = directory.try_lock() {
+        print_note(&format!(
+            "waiting for another process that has locked {}",
+            path.display()
+        ));
+    }
+    directory.lock().ok().map(|()| directory)
 }
 
 /// The directories that a command has created. Dropping this removes those that are still empty.

@@ -196,8 +196,8 @@ fn temp_path_of(path: &Path, infix: &str) -> Result<PathBuf> {
     Ok(path.with_file_name(name))
 }
 
-/// Removes the temporary files for this path that killed processes have left. If one is still in use after all, its
-/// writer fails to rename it, and so damages nothing.
+/// Removes the temporary files that killed processes have left, for this name or a longer one. If one is still in use
+/// after all, its writer fails to rename it, and so damages nothing.
 fn remove_abandoned_temp_files(path: &Path) {
     let prefix = format!("{}.", path.file_name().unwrap_or_default().display());
     for entry in std::fs::read_dir(parent_dir(path))

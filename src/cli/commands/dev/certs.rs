@@ -35,6 +35,10 @@ impl DevCredentials {
 
     /// Creates the files, unless an earlier start created them.
     pub(super) fn create_if_missing(&self) -> Result<(), CliError> {
+        let directory = self.auth_file.with_file_name("");
+        let mut new_directories = private_files::NewDirectories::default();
+        new_directories.create(&directory)?;
+        let _lock = private_files::lock_directory(&directory);
         if self.auth_file.exists() {
             return Ok(());
         }

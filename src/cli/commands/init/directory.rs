@@ -1,13 +1,12 @@
 //! Reads the directory of a cluster, as an earlier `init` and the operator have left it.
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use crate::cli::commands::init::contents::ConfigFile;
 use crate::cli::commands::init::file;
 use crate::cli::commands::init::members::Member;
-use crate::cli::output::print_note;
 use crate::error::{CliError, FailureKind};
 use crate::text::typing_mistakes::find_typing_mistake;
 use crate::text::{toml_file, user_file};
@@ -32,20 +31,6 @@ impl ClusterDirectory {
 
     pub(super) fn absolute_path(&self) -> Result<PathBuf, CliError> {
         std::path::absolute(&self.root).map_err(|error| read_error(&self.root, error))
-    }
-
-    /// Waits until no other run uses the directory, and keeps others out until the result is dropped. Returns `None` if
-    /// the directory is unreadable, which the next read reports, or if its file system has no locks.
-    pub(super) fn lock(&self) -> Option<File> {
-        // A pipe would block the opening, and is no directory.
-        let directory = File::open(self.root.join(".")).ok()?;
-        if let Err(TryLockError::WouldBlock) = directory.try_lock() {
-            print_note(&format!(
-                "waiting for another process that has locked {}",
-                self.root.display()
-            ));
-        }
-        directory.lock().ok().map(|()| directory)
     }
 
     /// Checks that a new cluster can be written here without overwriting anything.
