@@ -39,25 +39,10 @@ pub(crate) enum Unconfirmed {
     Refused { leader: String, error: CallError },
 }
 
-impl Unconfirmed {
-    /// What the operator of a restored member that waits can do.
-    pub(crate) fn advice(&self) -> &'static str {
-        match self {
-            Unconfirmed::Refused {
-                error: CallError::Unsupported,
-                ..
-            } => {
-                "If raftlookupd status shows that the other members have a leader, stop this member, run raftlookupd \
-                 recover --set-aside --data-path=DIR, and start it again"
-            }
-            _ => {
-                "Do not restart this member: it could forget that it was restored. Start the members that are down, \
-                 first the one with the newest data. If they are lost for good, stop all members, and run raftlookupd \
-                 recover at the member with the newest data"
-            }
-        }
-    }
-}
+/// What the operator of a restored member that waits can do.
+pub(crate) const WAITING_ADVICE: &str = "Do not restart this member: it could forget that it was restored. Start the \
+    members that are down, first the one with the newest data. If they are lost for good, stop all members, and run \
+    raftlookupd recover at the member with the newest data";
 
 /// The addresses at which other members were reached or are listed.
 pub(crate) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {

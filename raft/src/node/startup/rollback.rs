@@ -19,7 +19,7 @@ use crate::health::describe_rollback;
 use crate::node::fencing::describe_fence_reason;
 use crate::node::fencing::forks::set_aside_at_next_start;
 use crate::node::fencing::quorum_confirmation::{
-    Unconfirmed, peer_addresses, request_confirmation,
+    Unconfirmed, WAITING_ADVICE, peer_addresses, request_confirmation,
 };
 use crate::node::startup::OpenedMember;
 use crate::peer::identity::boot_history::PeerRecord;
@@ -132,7 +132,7 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
             let rollback = describe_rollback(&hello.name, witness);
-            let problem = format!("{rollback}, but {reason}. {}", reason.advice());
+            let problem = format!("{rollback}, but {reason}. {WAITING_ADVICE}");
             tracing::warn!(
                 data_path = %config.data_path.display(),
                 remembered_by = witness,
