@@ -188,7 +188,7 @@ fn only_an_unknown_claim_may_list_an_nsqd_again_after_its_unregistrations() {
         let mut listing = Listing::new(2);
         let mut writes = listing.register(0, ms(1), Some(ms(2)));
         writes.extend(listing.register(1, ms(3), registered_at));
-        writes.extend(listing.unregister_everywhere(ms(10), &[true, is_unregistered], ms(20)));
+        writes.extend(listing.record_unregisters(ms(10), &[true, is_unregistered], ms(20)));
         writes.push(write(false, 10, Some(50)));
         writes
     };

@@ -44,7 +44,7 @@ impl Listing {
     }
 
     /// Records the responses to an UNREGISTER at every session, and returns the writes that precede the last one.
-    pub fn unregister_everywhere(
+    pub fn record_unregisters(
         &mut self,
         started_at: RunTime,
         acknowledged: &[bool],

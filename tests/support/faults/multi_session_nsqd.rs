@@ -188,12 +188,12 @@ impl<'a> MultiSessionNsqd<'a> {
 
     /// Unregisters the topic on all paths, for good. Returns whether any member has acknowledged that. The caller must then
     /// [`finalize`](Self::finalize) the topic.
-    pub fn unregister_everywhere(&mut self, topic: usize, started_at: RunTime) -> bool {
+    pub fn send_unregisters(&mut self, topic: usize, started_at: RunTime) -> bool {
         let acknowledged: Vec<bool> = (0..self.slots.len())
             .map(|slot| self.unregister(slot, topic))
             .collect();
         let listing = &mut self.listings[topic];
-        let writes = listing.unregister_everywhere(started_at, &acknowledged, self.run.now());
+        let writes = listing.record_unregisters(started_at, &acknowledged, self.run.now());
         self.record_writes(topic, writes);
         acknowledged.contains(&true)
     }

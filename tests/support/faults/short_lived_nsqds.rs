@@ -75,8 +75,7 @@ pub fn run_short_lived_nsqds(
                 10 => {
                     let topic = rng.random_range(0..TOPICS.len());
                     if unregister_deadlines[topic].is_none() && nsqd.is_certainly_listed(topic) {
-                        unregister_deadlines[topic] =
-                            unregister_everywhere(run, &mut nsqd, topic, stops_at);
+                        unregister_deadlines[topic] = retire_topic(run, &mut nsqd, topic, stops_at);
                     }
                 }
                 _ => {}
@@ -117,14 +116,14 @@ pub fn run_short_lived_nsqds(
 }
 
 /// Permanently unregisters a topic at every member that the nsqd can reach. The nsqd stops at the time `stops_at`.
-fn unregister_everywhere(
+fn retire_topic(
     run: &FaultRun,
     nsqd: &mut MultiSessionNsqd<'_>,
     topic: usize,
     stops_at: RunTime,
 ) -> Option<RunTime> {
     let started_at = run.now();
-    let was_received = nsqd.unregister_everywhere(topic, started_at);
+    let was_received = nsqd.send_unregisters(topic, started_at);
     // If no member received the command, the topic stays listed until a session ends, at an unknown time.
     let deadline = run.now() + time_limit(UNREGISTER_TIMEOUT);
     let acknowledged_at = was_received.then_some(deadline);
