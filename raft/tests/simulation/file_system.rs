@@ -47,6 +47,8 @@ struct State {
     synced: Image,
     /// The entries that were appended, but not found in a synced segment yet, each with its member and its bytes.
     awaited_entries: Vec<(LogId, MemberId, Vec<u8>)>,
+    /// Those that were still awaited when the power failed. Only a start shows which of their records are whole.
+    torn_entries: Vec<(LogId, MemberId)>,
     /// The entries that have ever been durable here, also on an earlier disk.
     durable_entries: BTreeSet<(LogId, MemberId)>,
     /// Those that have been durable on this disk.
@@ -141,6 +143,19 @@ impl FileSystem {
         entries
             .filter(|entry| Some(entry.index) > snapshot)
             .collect()
+    }
+
+    /// Counts the unsynced entries that have survived a power failure as durable.
+    pub fn record_survivors(&self, is_in_log: impl Fn(LogId) -> bool) {
+        let state = &mut *self.0.lock();
+        for held in state
+            .torn_entries
+            .drain(..)
+            .filter(|(entry, _)| is_in_log(*entry))
+        {
+            state.durable_entries.insert(held);
+            state.entries_of_this_disk.insert(held);
+        }
     }
 
     /// Looks for a truncation from this index on in the log's next syncs.
@@ -240,12 +255,11 @@ impl State {
     fn reload(&mut self) {
         fs::create_dir_all(&self.root).unwrap();
         (self.synced, self.syncs_left, self.at_power_failure) = Default::default();
+        let awaited = self.awaited_entries.drain(..);
+        self.torn_entries
+            .extend(awaited.map(|(entry, member, _)| (entry, member)));
+        (self.awaits_truncation, self.uncovered_purge) = Default::default();
         self.record_synced(None);
-        (
-            self.awaited_entries,
-            self.awaits_truncation,
-            self.uncovered_purge,
-        ) = Default::default();
     }
 
     fn newest_synced_snapshot(&self) -> Option<u64> {

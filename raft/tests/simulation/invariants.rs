@@ -190,6 +190,7 @@ impl Invariants {
     fn check_loaded_log(&self, host: HostId, last_entry: Option<LogId>) {
         let file_system = &self.entries.file_systems[host];
         let is_in_log = |entry| self.entries.contains(last_entry, entry);
+        file_system.record_survivors(is_in_log);
         // The member will acknowledge its whole log without another sync.
         for entry in file_system.take_unsynced_entries() {
             assert!(
