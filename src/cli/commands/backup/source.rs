@@ -44,7 +44,7 @@ pub(super) async fn start_download(
         };
         match source.client.backup(stale).await {
             Err(error) if error.kind != FailureKind::AccessDenied => {
-                failures.push(source.explain(error).await)
+                failures.push(source.explain(error).await);
             }
             outcome => return outcome,
         }
