@@ -417,15 +417,16 @@ impl CheckpointStore {
         let mut state = self.0.state.lock();
         let is_due = !state.is_frozen && std::mem::take(&mut state.is_shrinkable);
         drop(state);
-        if is_due {
+        // Large tables are better than none. The next snapshot tries again.
+        if is_due && self.has_resources_to_shrink() {
             self.shrink(db, applied_state)?;
         }
         Ok(())
     }
 
-    /// Rebuilds the tables, unless that would give them up: large tables are better than none.
+    /// Rebuilds the tables in the space that the old ones free, if those may be removed.
     pub(crate) fn shrink(&self, db: &RegistrationDb, applied_state: &[u8]) -> Result<()> {
-        if self.has_resources_to_shrink() && self.may_remove_tables() {
+        if self.may_remove_tables() {
             self.install(db, applied_state)?;
             tracing::info!("rebuilt the registry's tables, which were mostly unused space");
         }

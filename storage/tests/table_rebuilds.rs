@@ -253,8 +253,9 @@ fn a_disk_that_runs_full_during_a_rebuild_loses_nothing() {
         (Rebuild::Replace, 0, true),
         (Rebuild::Replace, 1, true),
         (Rebuild::Install, 0, true),
-        (Rebuild::InstallAtStart, 2, true),
-        (Rebuild::InstallAtStart, 160, true),
+        // A start does without tables that do not fit.
+        (Rebuild::InstallAtStart, 2, false),
+        (Rebuild::InstallAtStart, 160, false),
         // A running member postpones the shrinking, and keeps its tables.
         (Rebuild::Shrink, 0, false),
         // A start shrinks the tables in the space that the old ones free.
