@@ -12,7 +12,7 @@
 //! After a [shortage](Error::is_shortage) of disk space, memory or file descriptors, sled accepts no further writes. The
 //! tables are then *given up*: they are closed, no changes are collected, and snapshots are copied from memory. The same
 //! happens before a write that would take the log's room. The old files stay until new ones can be expected to fit,
-//! and until a snapshot and the log [can stand in for them](CheckpointStore::may_remove_tables).
+//! and until a snapshot and the log can stand in for them.
 
 pub(crate) mod expendable;
 mod frozen;
