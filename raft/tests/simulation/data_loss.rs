@@ -10,7 +10,7 @@ use raftlookupd_raft::types::LeaderId;
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::context::{HostId, SECOND, between, choose, name, one_in, shuffled};
-use super::histories::{Fault, Step};
+use super::histories::{FAULTS, Fault, Step};
 use super::network::HOSTS;
 use super::observer::{self, OnlyVoter};
 use super::operator::REMOVED_ERROR;
@@ -60,14 +60,20 @@ impl World {
         for _ in 0..between(0..=2) {
             self.take_step(Step::Break(choose(faults)), faults);
         }
-        self.break_neighbour(host);
+        let is_needed = one_in(2) && self.depend_on(host);
+        if !is_needed {
+            self.break_neighbour(host);
+        }
         let copy = self.hosts[host].copy.take_if(|_| is_restored);
         if let Some(copy) = copy {
             self.restore_copy(host, copy, id);
         } else {
             self.wipe(host);
         }
-        if one_in(3) {
+        if is_needed {
+            // A restored member first waits for a leader, and only then offers its vote.
+            self.run_for(between(2 * SECOND..=8 * SECOND));
+        } else if one_in(3) {
             self.strike_when_recovered(host, faults);
         }
         self.run_for(choose(&[between(1..=100), between(100..=4 * SECOND)]));
@@ -80,6 +86,22 @@ impl World {
         self.require_recovery(HEALTH_DELAY);
         // If the member has kept its data, it lacks nothing now.
         self.hosts[host].is_restored = false;
+    }
+
+    /// Commits a write without the spare voters, and then breaks the leader, so that the next election depends on what this
+    /// follower has stored. Returns `false` if it is no follower.
+    fn depend_on(&mut self, host: HostId) -> bool {
+        let Some((leader, _)) = self.leader().filter(|(leader, _)| *leader != host) else {
+            return false;
+        };
+        let mut lagging = shuffled(self.voters.clone());
+        lagging.retain(|other| ![host, leader].contains(other));
+        lagging.truncate((self.voters.len() - 1) / 2);
+        lagging.iter().for_each(|other| self.crash(*other));
+        self.wait_for(self.write(leader, CLIENT_TIMEOUT));
+        self.inject(leader, choose(&[Fault::StalledDisk, choose(&FAULTS)]));
+        lagging.iter().for_each(|other| self.repair(*other));
+        true
     }
 
     /// Hosts that share a hypervisor fail together, before the leader can notice either failure.
