@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+pub(crate) use raftlookupd_raft::loopback::{is_loopback, is_loopback_address, is_loopback_host};
+
 use crate::text::typing_mistakes::find_typing_mistake;
 
 /// Splits at the last colon, and removes the brackets around an IPv6 host.
@@ -68,17 +70,6 @@ pub(crate) fn host_defect(host: &str) -> Option<String> {
         }
         None => None,
     }
-}
-
-/// Whether an address means the machine that uses it.
-pub(crate) fn is_loopback(ip: IpAddr) -> bool {
-    ip.to_canonical().is_loopback()
-}
-
-/// Whether a host means the local machine wherever it is resolved. A machine's own name does not, even if it resolves
-/// to a loopback address there.
-pub(crate) fn is_loopback_host(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }
 
 /// The reverse of [`split_host_port`]: puts brackets around an IPv6 host. The port can have any type, because an nsqd

@@ -23,6 +23,7 @@ use crate::election::transfer::LeadershipTransfer;
 use crate::fitness::Replication;
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::health::{LinkError, human_duration};
+use crate::loopback::is_loopback_address;
 use crate::member_choice::find_member_id;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
@@ -271,15 +272,18 @@ impl MembershipCoordinator {
             return Err(RemoteError::NotLeader);
         }
         // A single member may have no peer port, and has no peer that could be misled.
-        if self.view.other_nodes().values().all(PeerNode::is_announced) {
+        let others = self.view.other_nodes();
+        if others.values().all(PeerNode::is_announced) {
             return Ok(true);
         }
-        // The leader would also find itself at an address that works only on its own machine.
-        if id == self.view.own_id() && self.instance_at(&node.address).await == Some(node.instance)
-        {
+        // The leader would find itself there, but its peers would not.
+        let has_remote_peer = others
+            .values()
+            .any(|peer| !is_loopback_address(&peer.address));
+        if id == self.view.own_id() && is_loopback_address(address) && has_remote_peer {
             return Err(RemoteError::Rejected(format!(
-                "{} leads, and still responds at {}: only another leader can check {address}",
-                node.name, node.address
+                "{address} is a loopback address, at which other machines cannot reach {}",
+                node.name
             )));
         }
         let reason = match self.identify(address).await {

@@ -39,7 +39,12 @@ const MAX_RETRANSMISSION_DELAY: Time = 2_000;
 const MAX_SMALL_PACKET_BYTES: usize = 1_200;
 
 pub fn address(host: HostId) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], FIRST_PORT + host as u16))
+    let ip = if host == LOCALHOST {
+        [127, 0, 0, 1]
+    } else {
+        [192, 0, 2, 1]
+    };
+    SocketAddr::from((ip, FIRST_PORT + host as u16))
 }
 
 /// The faults of the link from one host to another.

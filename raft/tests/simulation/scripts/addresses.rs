@@ -127,3 +127,22 @@ fn a_leader_does_not_record_an_address_that_works_only_on_its_own_machine() {
         assert_eq!(*recorded, address(mistyped).to_string());
     });
 }
+
+/// As after a change from IP addresses to host names, the old addresses keep working.
+#[test]
+#[ignore = "run by tests/run long"]
+fn second_addresses_of_the_same_machines_are_recorded_for_all_members() {
+    play(|world, _, [_, _]| {
+        let second_address = |host| format!("192.0.2.2:{}", address(host).port());
+        (0..3).for_each(|host| world.stop(host));
+        for host in 0..3 {
+            world.start_with(host, move |config| {
+                config.peer_broadcast_address = second_address(host);
+            });
+        }
+        world.run_for(RECOVERY_TIMEOUT + HEALTH_DELAY);
+        let members = world.status_of(0).members.into_iter();
+        let recorded: Vec<_> = members.map(|member| member.peer_address).collect();
+        assert_eq!(recorded, [0, 1, 2].map(second_address));
+    });
+}

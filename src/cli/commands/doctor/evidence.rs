@@ -8,7 +8,7 @@ use raftlookupd_raft::health::Problem;
 use crate::api::{Producer, RegisteredNsqd, RepairStatus};
 use crate::cli::fleet::lookupds::{LookupdEntry, lacks_member};
 use crate::cli::fleet::survey::FleetSurvey;
-use crate::net::address::{is_loopback_host, split_host_port};
+use crate::net::address::{is_loopback_address, split_host_port};
 
 /// All collected data.
 #[derive(Debug, Default)]
@@ -91,7 +91,7 @@ impl Evidence {
     pub(super) fn spare_address<'a>(&self, member: &'a MemberReport) -> Option<&'a str> {
         let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
         let address = member.tcp_listen_address.as_deref()?;
-        let is_spare = has_loopback_host(address)
+        let is_spare = is_loopback_address(address)
             && !member.announces_loopback()
             && matches!(member.channels_error, Some(ChannelsError::Unreachable(_)))
             && !used.any(|name| *name == member.name);
@@ -193,12 +193,8 @@ impl MemberReport {
     }
 
     pub(super) fn announces_loopback(&self) -> bool {
-        has_loopback_host(&self.http_address)
+        is_loopback_address(&self.http_address)
     }
-}
-
-pub(super) fn has_loopback_host(address: &str) -> bool {
-    split_host_port(address).is_ok_and(|(host, _)| is_loopback_host(host))
 }
 
 /// Why an nsqd would not get the channels of a topic from a member.

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Finding;
-use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd, has_loopback_host};
+use crate::cli::commands::doctor::evidence::{Evidence, SurveyedNsqd};
 use crate::cli::commands::doctor::kind::Kind;
 use crate::cli::fleet::lookupds::{LookupdEntry, drop_command};
 use crate::cli::output::{join_some, shell_quote};
+use crate::net::address::is_loopback_address;
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     // The alias of a member that has stopped has no session either.
@@ -80,7 +81,7 @@ fn check_dead_lookupds(evidence: &Evidence) -> Vec<Finding> {
     let can_drop = evidence.assignable_members.len() == evidence.member_count();
     let warning = |((address, is_dead), nsqds): ((&String, bool), Vec<String>)| {
         // On other machines, a loopback address leads elsewhere, so the command must leave their nsqds alone.
-        let named = nsqds.iter().filter(|_| has_loopback_host(address));
+        let named = nsqds.iter().filter(|_| is_loopback_address(address));
         let named: String = named
             .map(|nsqd| format!(" {}", shell_quote(nsqd)))
             .collect();
