@@ -9,6 +9,8 @@ use serde::de::{DeserializeOwned, Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::quotable;
+
 /// serde's errors quote an unexpected string in full, with up to six bytes for each of its bytes.
 const MAX_STRING_BYTES: usize = 1 << 20;
 
@@ -16,12 +18,12 @@ const MAX_STRING_BYTES: usize = 1 << 20;
 /// of JSON would pay for a whole element.
 const MAX_LIST_LENGTH: usize = 100_000;
 
-/// Parses a response. The error can have the nsqd's text, unescaped.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, serde_json::Error> {
+/// Parses a response. The error is safe to quote.
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     if longest_string(body) > MAX_STRING_BYTES {
-        return Err(Error::custom("a string is too long"));
+        return Err("a string is too long".into());
     }
-    serde_json::from_slice(body)
+    serde_json::from_slice(body).map_err(|error| quotable(&error.to_string()))
 }
 
 /// The number of bytes between the quotes of the longest string.

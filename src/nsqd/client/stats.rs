@@ -59,8 +59,7 @@ pub(crate) struct ChannelStats {
 impl NsqdStats {
     /// Parses a response, and keeps this topic, or all.
     pub(crate) fn parse(body: &[u8], only_topic: Option<&str>) -> Result<NsqdStats, String> {
-        let mut stats: NsqdStats =
-            json::parse(body).map_err(|error| quotable(&error.to_string()))?;
+        let mut stats: NsqdStats = json::parse(body)?;
         stats.health = stats.health.as_deref().map(quotable);
         stats
             .topics
@@ -122,7 +121,7 @@ pub(crate) fn parse_publishers(body: &[u8]) -> Result<Vec<String>, String> {
         #[serde(default)]
         remote_address: String,
     }
-    let stats: Stats = json::parse(body).map_err(|error| quotable(&error.to_string()))?;
+    let stats: Stats = json::parse(body)?;
     Ok(stats
         .producers
         .into_iter()
