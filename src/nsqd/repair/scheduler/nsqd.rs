@@ -165,7 +165,7 @@ impl Nsqd {
 
     /// Whether a REGISTER of this topic can change anything.
     pub(super) fn has_work_for(&self, topic: &str) -> bool {
-        self.new_topics.contains_key(topic) || self.pauses.contains_key(topic)
+        self.new_topics.contains_key(topic) || self.has_pause_note(topic)
     }
 
     pub(super) fn register(
@@ -175,7 +175,7 @@ impl Nsqd {
         channel: Option<&str>,
         prior_listing: Option<PriorListing>,
     ) {
-        if self.failure().is_some() && self.pauses.contains_key(topic) {
+        if self.failure().is_some() && self.has_pause_note(topic) {
             // The nsqd is alive, so a pause that has stayed need not wait for the next retry.
             self.retry_at(now);
         }
