@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{MIN_APPEND_BYTES, check_free_space, dir_size, disk_space};
+use crate::fs::durable::{MIN_APPEND_BYTES, dir_size, disk_space};
 use crate::fs::record_file::unseal;
 use crate::fs::write_gate::WriteGate;
 use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
@@ -239,10 +239,8 @@ impl CheckpointStore {
             OldTables::Discard => dir_size(&data_path.join(DIR)).unwrap_or(0),
             OldTables::SetAside => 0,
         };
-        check_free_space(
-            data_path,
-            required_space(content_bytes).saturating_sub(freed),
-        )
+        let needed = required_space(content_bytes).saturating_sub(freed);
+        self.0.gate.check_free_space(needed)
     }
 
     /// Asks for a [rewrite](Self::take_rewrite_request) of tables that are given up, and returns `true`, if they would fit
@@ -549,7 +547,7 @@ impl Inner {
         let batch = batch.map_err(|error| to_corruption(data_path, error))?;
         let values = batch.iter().filter_map(|(_, value)| value.as_ref());
         let bytes = values.map(|value| value.len() as u64).sum();
-        check_free_space(data_path, required_space(bytes))?;
+        self.gate.check_free_space(required_space(bytes))?;
         Ok(Some(batch))
     }
 }

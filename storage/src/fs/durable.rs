@@ -289,21 +289,6 @@ pub fn disk_space(dir: &Path) -> Result<FileSystemSpace> {
     })
 }
 
-/// Fails like a write to a full disk if the file system of this directory has fewer free bytes.
-pub(crate) fn check_free_space(dir: &Path, bytes: u64) -> Result<()> {
-    match disk_space(dir).map(|space| space.free_bytes) {
-        Ok(free) if free < bytes => Err(Error::Io {
-            action: "write to",
-            path: dir.to_path_buf(),
-            source: std::io::Error::new(
-                ErrorKind::StorageFull,
-                format!("that needs about {bytes} bytes, and only {free} are free"),
-            ),
-        }),
-        _ => Ok(()),
-    }
-}
-
 /// Whether creating a file fails for lack of space. Some network file systems always report that no inodes are free.
 /// The file has no name, so the directory does not change.
 #[cfg(target_os = "linux")]
