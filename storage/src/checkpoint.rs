@@ -206,8 +206,10 @@ impl CheckpointStore {
         let content_bytes = write_registry(std::io::sink(), data_path, db, &[])?;
         // Another handle may keep the old tables open. sled uses file names only while it opens, so it cannot
         // interfere with the new ones.
-        let removed = self
-            .check_fits(old, content_bytes)
+        let needed = self.additional_space(old, content_bytes);
+        let removed = inner
+            .gate
+            .check_free_space(needed)
             .and_then(|()| match old {
                 OldTables::Discard => expendable::discard(data_path),
                 OldTables::SetAside => expendable::set_aside(data_path).map(drop),
@@ -232,23 +234,23 @@ impl CheckpointStore {
         Ok(())
     }
 
-    /// Fails unless new tables with this much content can be expected to fit.
-    fn check_fits(&self, old: OldTables, content_bytes: u64) -> Result<()> {
-        let data_path = self.0.data_path();
+    /// The free space that new tables with this much content require, beyond what the old ones give back.
+    fn additional_space(&self, old: OldTables, content_bytes: u64) -> u64 {
         let freed = match old {
-            OldTables::Discard => dir_size(&data_path.join(DIR)).unwrap_or(0),
+            OldTables::Discard => dir_size(&self.0.data_path().join(DIR)).unwrap_or(0),
             OldTables::SetAside => 0,
         };
-        let needed = required_space(content_bytes).saturating_sub(freed);
-        self.0.gate.check_free_space(needed)
+        required_space(content_bytes).saturating_sub(freed)
     }
 
     /// Asks for a [rewrite](Self::take_rewrite_request) of tables that are given up, and returns `true`, if they would fit
-    /// beside another snapshot. Judges by the newest snapshot, and measures the disk.
-    pub fn request_rewrite_if_it_fits(&self) -> bool {
+    /// beside another snapshot. Unless `may_grow`, they must fit into the space of the old files, which may be what fills
+    /// the disk. Judges by the newest snapshot, and measures the disk.
+    pub fn request_rewrite_if_it_fits(&self, may_grow: bool) -> bool {
         // Otherwise, the tables could take the room of the snapshot that frees the log.
         let content_bytes = self.0.snapshots.newest_size().unwrap_or(0) * 4 / 3;
-        let fits = self.check_fits(OldTables::Discard, content_bytes).is_ok();
+        let needed = self.additional_space(OldTables::Discard, content_bytes);
+        let fits = (may_grow || needed == 0) && self.0.gate.check_free_space(needed).is_ok();
         self.0.is_rewrite_requested.store(fits, Ordering::Relaxed);
         fits
     }

@@ -53,9 +53,8 @@ impl Repair {
             self.repair(raise).await;
             set_alarm(None);
             if self.tables.is_given_up()
-                && has_room()
                 && Instant::now() >= next_rewrite_at
-                && self.request_rewrite().await
+                && self.request_rewrite(has_room()).await
             {
                 // The request fails only if Raft has stopped, which another task reports.
                 let _ = self.raft.trigger().snapshot().await;
@@ -65,10 +64,10 @@ impl Repair {
         }
     }
 
-    async fn request_rewrite(&self) -> bool {
+    async fn request_rewrite(&self, may_grow: bool) -> bool {
         let tables = self.tables.clone();
         matches!(
-            run_blocking(move || Ok(tables.request_rewrite_if_it_fits())).await,
+            run_blocking(move || Ok(tables.request_rewrite_if_it_fits(may_grow))).await,
             Ok(true)
         )
     }

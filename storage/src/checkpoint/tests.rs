@@ -327,6 +327,19 @@ fn tables_that_are_given_up_keep_their_files_and_collect_nothing_until_the_rewri
 }
 
 #[test]
+fn on_an_almost_full_disk_tables_are_rewritten_only_if_that_frees_space() {
+    let (dir, _data_dir, store) = open();
+    install(&store, 3);
+    store.0.give_up(&mut store.0.state.lock(), &"a test");
+    assert!(store.request_rewrite_if_it_fits(true));
+    assert!(!store.request_rewrite_if_it_fits(false) && !store.take_rewrite_request());
+
+    let unused = File::create(dir.path().join(DIR).join("blobs/1")).unwrap();
+    unused.set_len(10 << 20).unwrap();
+    assert!(store.request_rewrite_if_it_fits(false) && store.take_rewrite_request());
+}
+
+#[test]
 fn the_only_copy_of_the_registry_stays_until_a_snapshot_from_memory_is_durable() {
     type Replace = fn(&CheckpointStore, &RegistrationDb, &[u8]) -> Result<()>;
     for replace in [
