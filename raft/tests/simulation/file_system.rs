@@ -139,6 +139,7 @@ impl FileSystem {
         let state = &mut *self.0.lock();
         let snapshot = state.newest_synced_snapshot();
         (state.uncovered_purge, state.awaits_truncation) = (None, false);
+        state.torn_entries.clear();
         let entries = state.awaited_entries.drain(..).map(|(entry, _, _)| entry);
         entries
             .filter(|entry| Some(entry.index) > snapshot)
@@ -148,11 +149,8 @@ impl FileSystem {
     /// Counts the unsynced entries that have survived a power failure as durable.
     pub fn record_survivors(&self, is_in_log: impl Fn(LogId) -> bool) {
         let state = &mut *self.0.lock();
-        for held in state
-            .torn_entries
-            .drain(..)
-            .filter(|(entry, _)| is_in_log(*entry))
-        {
+        let has_survived = |(entry, _): &mut (LogId, MemberId)| is_in_log(*entry);
+        for held in state.torn_entries.extract_if(.., has_survived) {
             state.durable_entries.insert(held);
             state.entries_of_this_disk.insert(held);
         }

@@ -116,6 +116,11 @@ impl Invariants {
             }
             Observation::Applied { entry, state_hash } => {
                 let entry = entry.unwrap();
+                if self.loading.contains(&host) {
+                    // A start replays its log before it reports the end of that log.
+                    let is_replayed = |earlier| self.entries.contains(Some(entry), earlier);
+                    self.entries.file_systems[host].record_survivors(is_replayed);
+                }
                 self.check_commit(entry, "applied");
                 let known = *self.state_hashes.entry(entry).or_insert(state_hash);
                 assert!(
