@@ -134,8 +134,8 @@ impl World {
         self.restore(host);
     }
 
-    /// Empties the data path of a restored member that cannot rejoin by itself: one that was replaced since its copy, or one
-    /// that has elected itself. That one must stop answering as current once the others call it.
+    /// Empties the data path of a restored member that cannot rejoin by itself: one that was replaced since its copy, an
+    /// only voter that would need a snapshot, or one that has elected itself. That one must stop answering as current once the others call it.
     fn help_restored_member(&mut self, host: HostId, is_replaced: bool) {
         let aimed = self.disarm();
         (0..HOSTS).for_each(|other| self.repair(other));
@@ -159,12 +159,23 @@ impl World {
                 name(host)
             );
         }
-        if is_alone || is_replaced {
+        if is_alone || is_replaced || self.is_outdated_beyond_the_log(host) {
             self.stop(host);
             self.hosts[host].expected_error = None;
             self.wipe(host);
         }
         observer::with(|observer| observer.only_voters.remove(&host));
         self.arm(aimed);
+    }
+
+    /// Whether a restored only voter asks for the operator, and lacks entries that the leader has purged. It accepts no
+    /// snapshot, because it may have the only copy of some writes.
+    fn is_outdated_beyond_the_log(&self, host: HostId) -> bool {
+        let purged = self.leader().map_or(0, |(_, leader)| leader.purged_index);
+        let asks = |alarm: &Alarm| matches!(alarm, Alarm::OnlyVoterRolledBack { .. });
+        let is_stuck = |node: &NodeHandle| {
+            node.alarms().iter().any(asks) && node.status().last_log_index < purged
+        };
+        self.inspect(host, is_stuck) == Some(true)
     }
 }
