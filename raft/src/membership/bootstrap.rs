@@ -68,7 +68,7 @@ pub(crate) async fn bootstrap_or_join(
             if let Some(own) = membership_in(formed, me) {
                 return Ok(own);
             }
-            check_addresses(me, formed)?;
+            check_addresses(me, formed, &responses)?;
             match join(formed, me, address, peers).await? {
                 JoinOutcome::Joined(own) => return Ok(own),
                 JoinOutcome::Rejected(reason) => {

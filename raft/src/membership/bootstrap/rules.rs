@@ -157,12 +157,24 @@ pub(super) fn has_port(node: &PeerNode) -> bool {
 
 /// Refuses a cluster whose recorded addresses differ from the local list. One wrong address must not make this member
 /// join another cluster.
-pub(super) fn check_addresses(me: &Hello, formed: &ClusterInfo) -> Result<()> {
+pub(super) fn check_addresses(
+    me: &Hello,
+    formed: &ClusterInfo,
+    responses: &HelloResponses,
+) -> Result<()> {
+    // A member that lags has an old list, and during a replacement, a name has two addresses. So one match is enough.
+    let is_recorded = |name: &str, address: &str| {
+        let clusters = responses.values().flatten().flat_map(|it| &it.cluster);
+        let mut nodes = clusters
+            .filter(|it| it.id == formed.id)
+            .flat_map(|it| &it.members);
+        nodes.any(|(_, node)| node.name == name && node.address == address)
+    };
     for (name, address) in &me.initial_cluster {
         let known = formed.members.iter().find(|(_, node)| node.name == *name);
         if let Some((_, node)) = known
             && *name != me.name
-            && node.address != *address
+            && !is_recorded(name, address)
             && has_port(node)
         {
             return Err(Error::Membership(format!(

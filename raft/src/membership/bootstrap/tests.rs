@@ -305,3 +305,27 @@ async fn a_taken_name_and_different_lists_are_refused() {
     let expected = "b is listed at b:4162, but recorded at elsewhere:4162";
     assert!(reason.contains(expected), "{reason}");
 }
+
+#[test]
+fn an_address_counts_as_recorded_if_any_member_of_the_same_cluster_has_it() {
+    let current = formed("c", 99);
+    let mut lagging = formed("b", 99).cluster.unwrap();
+    lagging.members[2].1.address = "before:4162".into();
+    let check = |cluster: &ClusterInfo, other: &HelloResponse| {
+        let own = HelloResponse {
+            cluster: Some(cluster.clone()),
+            ..formed("b", 99)
+        };
+        let responses = [("b".into(), Ok(own)), ("c".into(), Ok(other.clone()))];
+        check_addresses(&hello("a"), cluster, &responses.into()).is_ok()
+    };
+    assert!(check(&lagging, &current) && !check(&lagging, &fresh("c")));
+
+    let mut other_cluster = lagging.clone();
+    other_cluster.id += 1;
+    assert!(!check(&other_cluster, &current));
+
+    let mut during_replacement = lagging;
+    during_replacement.members.push((4, node("c")));
+    assert!(check(&during_replacement, &fresh("c")));
+}
