@@ -74,6 +74,8 @@ impl MembershipCoordinator {
         if !self.read_index_client.confirm_leadership().await {
             return Err(RemoteError::NotLeader);
         }
+        // The new member retries many times a second, so nothing is logged until a change is possible.
+        self.check_membership_is_committed()?;
         let (name, address) = (&node.name, &node.address);
         let Some((&id, existing)) = members.iter().find(|(_, existing)| existing.name == *name)
         else {
