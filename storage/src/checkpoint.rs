@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{MIN_APPEND_BYTES, dir_size, disk_space};
+use crate::fs::durable::{MIN_APPEND_BYTES, check_free_space, dir_size, disk_space};
 use crate::fs::record_file::unseal;
 use crate::fs::write_gate::WriteGate;
 use crate::registry::db::{Change as RegistryChange, Loader, RegistrationDb};
@@ -207,13 +207,10 @@ impl CheckpointStore {
         // Another handle may keep the old tables open. sled uses file names only while it opens, so it cannot
         // interfere with the new ones.
         let needed = self.additional_space(old, content_bytes);
-        let removed = inner
-            .gate
-            .check_free_space(needed)
-            .and_then(|()| match old {
-                OldTables::Discard => expendable::discard(data_path),
-                OldTables::SetAside => expendable::set_aside(data_path).map(drop),
-            });
+        let removed = check_free_space(data_path, needed).and_then(|()| match old {
+            OldTables::Discard => expendable::discard(data_path),
+            OldTables::SetAside => expendable::set_aside(data_path).map(drop),
+        });
         inner.give_up_if_short(&mut state, removed)?;
         // The space of removed files becomes free only when they are closed.
         state.close();
@@ -250,7 +247,8 @@ impl CheckpointStore {
         // Otherwise, the tables could take the room of the snapshot that frees the log.
         let content_bytes = self.0.snapshots.newest_size().unwrap_or(0) * 4 / 3;
         let needed = self.additional_space(OldTables::Discard, content_bytes);
-        let fits = (may_grow || needed == 0) && self.0.gate.check_free_space(needed).is_ok();
+        let fits =
+            (may_grow || needed == 0) && check_free_space(self.0.data_path(), needed).is_ok();
         self.0.is_rewrite_requested.store(fits, Ordering::Relaxed);
         fits
     }
@@ -549,7 +547,7 @@ impl Inner {
         let batch = batch.map_err(|error| to_corruption(data_path, error))?;
         let values = batch.iter().filter_map(|(_, value)| value.as_ref());
         let bytes = values.map(|value| value.len() as u64).sum();
-        self.gate.check_free_space(required_space(bytes))?;
+        check_free_space(data_path, required_space(bytes))?;
         Ok(Some(batch))
     }
 }

@@ -202,12 +202,6 @@ impl Store {
         })
     }
 
-    /// From now on, snapshots and tables are written only if the file system reports room for them. Otherwise, they could
-    /// take the space that the log needs.
-    pub fn enable_space_check(&self) {
-        self.gate.enable_space_check();
-    }
-
     /// The log and the vote.
     pub fn log(&self) -> RaftLog {
         self.log.clone()

@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 use crate::fs::durable::{
-    MIN_APPEND_BYTES, create_private_dir, evict_from_page_cache, is_file_at, list_file_names,
-    numbered_file_name, parse_file_number,
+    MIN_APPEND_BYTES, check_free_space, create_private_dir, evict_from_page_cache, is_file_at,
+    list_file_names, numbered_file_name, parse_file_number,
 };
 use crate::fs::sync::{sync_all, sync_dir};
 use crate::fs::throttle::{Throttle, ThrottledReader};
@@ -225,7 +225,7 @@ impl SnapshotFiles {
     ) -> Result<u64> {
         self.check_writable()?;
         let reserve = MIN_APPEND_BYTES * u64::from(self.0.is_log_growing.load(Ordering::Relaxed));
-        let check_fits = |bytes: u64| self.0.gate.check_free_space(bytes.saturating_add(reserve));
+        let check_fits = |bytes: u64| check_free_space(&self.0.dir, bytes.saturating_add(reserve));
         // Finding the exact size takes as long as the snapshot itself.
         check_fits(max_bytes).or_else(|_| check_fits(encode(&mut std::io::sink(), path)?))?;
         let file = File::create(path).map_err(Error::io("create", path))?;
@@ -619,7 +619,6 @@ mod tests {
     #[test]
     fn a_snapshot_is_begun_only_if_its_exact_size_fits() {
         let (_dir, files) = empty_files();
-        files.0.gate.enable_space_check();
         let too_large = files.write(1, u64::MAX, |_, path| {
             assert!(!path.exists());
             Ok(u64::MAX)
@@ -627,14 +626,6 @@ mod tests {
         assert!(too_large.unwrap_err().is_shortage());
         assert_eq!((files.newest(), files.counts().failed), (None, 1));
         files.write(1, u64::MAX, encode_empty).unwrap();
-    }
-
-    #[test]
-    fn without_the_check_of_free_space_only_the_write_decides() {
-        let (_dir, files) = empty_files();
-        let overstated =
-            |out: &mut dyn Write, path: &Path| encode_empty(out, path).map(|_| u64::MAX);
-        files.write(1, u64::MAX, overstated).unwrap();
     }
 
     #[test]

@@ -92,9 +92,6 @@ impl OpenedMember {
             config.min_free_bytes,
             config.max_memory_bytes,
         );
-        if resource_limits.is_disk_checked() {
-            store.enable_space_check();
-        }
         if resource_limits.has_room_to_append() {
             // A member that would exit at its first append waits for space instead, or it would be restarted in a loop.
             let log = store.log();

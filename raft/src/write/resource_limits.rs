@@ -157,11 +157,6 @@ impl ResourceLimits {
         }
     }
 
-    /// Whether free space is required at all. Some file systems report none, and yet accept writes.
-    pub(crate) fn is_disk_checked(&self) -> bool {
-        effective_min_free(self.configured_min_free, *self.space.lock()) > 0
-    }
-
     /// Whether the log can certainly grow. A failed append stops the member.
     pub(crate) fn has_room_to_append(&self) -> bool {
         self.disk_level() < SpaceLevel::Exhausted || self.space.lock().has_room_for_segment()

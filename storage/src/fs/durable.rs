@@ -273,6 +273,12 @@ impl FileSystemSpace {
     pub fn has_room_for_segment(self) -> bool {
         self.free_bytes >= MIN_APPEND_BYTES && self.free_inodes != Some(0)
     }
+
+    /// Whether the remaining space is too small for this many bytes, and should be left to the log. If no space is
+    /// reported at all, there is none to leave, and only the write can tell: ext4 still accepts those of root.
+    fn is_too_small_for(self, bytes: u64) -> bool {
+        (1..bytes).contains(&self.free_bytes)
+    }
 }
 
 /// Measures the file system that contains this directory.
@@ -287,6 +293,20 @@ pub fn disk_space(dir: &Path) -> Result<FileSystemSpace> {
         free_inodes: Some(stat.f_favail)
             .filter(|free| stat.f_files > 0 && (*free > 0 || refuses_new_files(dir))),
     })
+}
+
+/// Fails like a write to a full disk if the file system of this directory is
+/// [too small](FileSystemSpace::is_too_small_for) for these bytes.
+pub(crate) fn check_free_space(dir: &Path, bytes: u64) -> Result<()> {
+    match disk_space(dir) {
+        Ok(space) if space.is_too_small_for(bytes) => {
+            let free = space.free_bytes;
+            let reason = format!("that needs about {bytes} bytes, and only {free} are free");
+            let full = std::io::Error::new(ErrorKind::StorageFull, reason);
+            Err(Error::io("write to", dir)(full))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Whether creating a file fails for lack of space. Some network file systems always report that no inodes are free.
@@ -322,6 +342,17 @@ pub(crate) fn dir_size(dir: &Path) -> Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_is_refused_in_advance_only_if_that_leaves_some_space() {
+        for (free_bytes, is_refused) in [(0, false), (1, true), (99, true), (100, false)] {
+            let space = FileSystemSpace {
+                free_bytes,
+                ..Default::default()
+            };
+            assert_eq!(space.is_too_small_for(100), is_refused, "{free_bytes}");
+        }
+    }
 
     #[test]
     fn only_numbered_files_have_a_number() {

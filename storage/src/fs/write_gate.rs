@@ -7,15 +7,13 @@
 //! tables after damage or a shortage.
 
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::fs::durable::{disk_space, is_file_at, parent_dir};
+use crate::fs::durable::{is_file_at, parent_dir};
 
 /// The right to write to a data path. Clones share it; the data path stays locked until the last
 /// one is dropped.
@@ -27,7 +25,6 @@ struct Inner {
     /// The reason why writes are refused; set once.
     close_reason: OnceLock<String>,
     lock: Mutex<File>,
-    checks_free_space: AtomicBool,
 }
 
 /// Opens or creates the lock file of a data path, and locks it.
@@ -54,7 +51,6 @@ impl WriteGate {
             data_path: data_path.to_path_buf(),
             close_reason: OnceLock::new(),
             lock: Mutex::new(lock),
-            checks_free_space: AtomicBool::new(false),
         }))
     }
 
@@ -87,26 +83,6 @@ impl WriteGate {
                 path: self.0.data_path.clone(),
                 source: std::io::Error::other(reason.clone()),
             }),
-        }
-    }
-
-    /// Enables [`check_free_space`](Self::check_free_space).
-    pub(crate) fn enable_space_check(&self) {
-        self.0.checks_free_space.store(true, Ordering::Relaxed);
-    }
-
-    /// Fails like a write to a full disk if this check is enabled, and the file system reports fewer free bytes.
-    pub(crate) fn check_free_space(&self, bytes: u64) -> Result<()> {
-        if !self.0.checks_free_space.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        match disk_space(self.data_path()).map(|space| space.free_bytes) {
-            Ok(free) if free < bytes => {
-                let reason = format!("that needs about {bytes} bytes, and only {free} are free");
-                let full = std::io::Error::new(ErrorKind::StorageFull, reason);
-                Err(Error::io("write to", self.data_path())(full))
-            }
-            _ => Ok(()),
         }
     }
 
