@@ -3,7 +3,7 @@
 //!
 //! The registry is also in memory, so damaged tables cost nothing while the member runs. Damage surfaces
 //! when a write needs a page that cannot be read, or when the tables are copied for a snapshot. Tables that are
-//! [given up](CheckpointStore::is_given_up) cost nothing either, and are rewritten once the disk has room.
+//! [given up](CheckpointStore::is_given_up) cost nothing either, and are rewritten once they fit.
 
 use std::sync::Arc;
 use std::time::Duration;

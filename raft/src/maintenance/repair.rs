@@ -6,7 +6,7 @@
 //! member without a quorum may have to wait for one.
 //!
 //! A snapshot also rewrites the tables that a shortage has given up. They are not needed for a restart, so they raise no
-//! alarm, and wait until the disk has room.
+//! alarm, and wait until the disk has room, unless the new tables fit into the space of the old ones.
 
 use std::sync::Arc;
 use std::time::Duration;
