@@ -99,8 +99,9 @@ impl World {
         lagging.truncate((self.voters.len() - 1) / 2);
         lagging.iter().for_each(|other| self.crash(*other));
         self.wait_for(self.write(leader, CLIENT_TIMEOUT));
-        self.inject(leader, choose(&[Fault::StalledDisk, choose(&FAULTS)]));
         lagging.iter().for_each(|other| self.repair(*other));
+        // A repair also mends the links to the leader, so the fault comes last.
+        self.inject(leader, choose(&[Fault::StalledDisk, choose(&FAULTS)]));
         true
     }
 
