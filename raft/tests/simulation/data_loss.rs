@@ -3,10 +3,10 @@
 //! The cluster is healthy before and after, so only one data path is lost at a time, and every peer has met the member
 //! since the copy was taken. Otherwise, acknowledged writes could be lost through no fault of the members.
 
-use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::event::Event;
 use raftlookupd_raft::types::LeaderId;
+use raftlookupd_raft::{MemberStatus, NodeHandle};
 use raftlookupd_storage::registry::values::MemberId;
 
 use super::context::{HostId, SECOND, between, choose, name, one_in, shuffled};
@@ -136,7 +136,8 @@ impl World {
     }
 
     /// Empties the data path of a restored member that cannot rejoin by itself: one that was replaced since its copy, an
-    /// only voter that would need a snapshot, or one that has elected itself. That one must stop answering as current once the others call it.
+    /// only voter that would need a snapshot, or one that has elected itself. The last must stop answering as current once the
+    /// others call it.
     fn help_restored_member(&mut self, host: HostId, is_replaced: bool) {
         let aimed = self.disarm();
         (0..HOSTS).for_each(|other| self.repair(other));
@@ -169,13 +170,22 @@ impl World {
         self.arm(aimed);
     }
 
-    /// Whether a restored only voter asks for the operator, and lacks entries that the leader has purged. It accepts no
-    /// snapshot, because it may have the only copy of some writes.
+    /// Whether a restored only voter asks for the operator, knows no current member that could confirm a quorum, and lacks
+    /// entries that the leader has purged. It accepts no snapshot, because it may have the only copy of some writes.
     fn is_outdated_beyond_the_log(&self, host: HostId) -> bool {
-        let purged = self.leader().map_or(0, |(_, leader)| leader.purged_index);
+        let Some((_, leader)) = self.leader() else {
+            return false;
+        };
+        let is_current_peer = |known: &MemberStatus| {
+            known.name != self.name(host)
+                && leader.members.iter().any(|member| member.id == known.id)
+        };
         let asks = |alarm: &Alarm| matches!(alarm, Alarm::OnlyVoterRolledBack { .. });
         let is_stuck = |node: &NodeHandle| {
-            node.alarms().iter().any(asks) && node.status().last_log_index < purged
+            let status = node.status();
+            node.alarms().iter().any(asks)
+                && !status.members.iter().any(is_current_peer)
+                && status.last_log_index < leader.purged_index
         };
         self.inspect(host, is_stuck) == Some(true)
     }
