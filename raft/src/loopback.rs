@@ -15,6 +15,16 @@ pub fn is_loopback_host(host: &str) -> bool {
 
 /// As [`is_loopback_host`], for an address of the form `host:port`.
 pub fn is_loopback_address(address: &str) -> bool {
-    let host = address.rsplit_once(':').map(|(host, _)| host);
-    host.is_some_and(|host| is_loopback_host(host.trim_matches(['[', ']'])))
+    host_of(address).is_some_and(is_loopback_host)
+}
+
+/// Whether whoever dials this `host:port` reaches their own machine. That includes `0.0.0.0` and `::`.
+pub(crate) fn leads_to_dialer(address: &str) -> bool {
+    let ip = host_of(address).and_then(|host| host.parse::<IpAddr>().ok());
+    is_loopback_address(address) || ip.is_some_and(|ip| ip.is_unspecified())
+}
+
+fn host_of(address: &str) -> Option<&str> {
+    let (host, _) = address.rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']']))
 }

@@ -23,7 +23,7 @@ use crate::election::transfer::LeadershipTransfer;
 use crate::fitness::Replication;
 use crate::fitness::quorum::TOO_DISTANT;
 use crate::health::{LinkError, human_duration};
-use crate::loopback::is_loopback_address;
+use crate::loopback::leads_to_dialer;
 use crate::member_choice::find_member_id;
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::monitor::reports::Reports;
@@ -279,12 +279,10 @@ impl MembershipCoordinator {
             return Ok(true);
         }
         // The leader would find itself there, but its peers would not.
-        let has_remote_peer = others
-            .values()
-            .any(|peer| !is_loopback_address(&peer.address));
-        if id == self.view.own_id() && is_loopback_address(address) && has_remote_peer {
+        let has_remote_peer = others.values().any(|peer| !leads_to_dialer(&peer.address));
+        if id == self.view.own_id() && leads_to_dialer(address) && has_remote_peer {
             return Err(RemoteError::Rejected(format!(
-                "{address} is a loopback address, at which other machines cannot reach {}",
+                "at {address}, other machines would reach themselves instead of {}",
                 node.name
             )));
         }

@@ -116,16 +116,18 @@ fn an_address_at_which_the_member_does_not_respond_is_not_recorded() {
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_leader_does_not_record_an_address_that_works_only_on_its_own_machine() {
-    play(|world, leader, [mistyped, _]| {
-        world.start_with(mistyped, |config| {
-            config.peer_broadcast_address = address(LOCALHOST).to_string();
+    for host in ["127.0.0.1", "0.0.0.0"] {
+        play(|world, leader, [mistyped, _]| {
+            world.start_with(mistyped, move |config| {
+                config.peer_broadcast_address = format!("{host}:{}", address(LOCALHOST).port());
+            });
+            world.require_recovery(HEALTH_DELAY);
+            world.change(leader, transfer_to(mistyped)).unwrap();
+            world.run_for(HEALTH_DELAY);
+            let recorded = &world.status_of(mistyped).members[mistyped].peer_address;
+            assert_eq!(*recorded, address(mistyped).to_string());
         });
-        world.require_recovery(HEALTH_DELAY);
-        world.change(leader, transfer_to(mistyped)).unwrap();
-        world.run_for(HEALTH_DELAY);
-        let recorded = &world.status_of(mistyped).members[mistyped].peer_address;
-        assert_eq!(*recorded, address(mistyped).to_string());
-    });
+    }
 }
 
 /// As after a change from IP addresses to host names, the old addresses keep working.
