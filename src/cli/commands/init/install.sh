@@ -43,7 +43,8 @@ check_data_path() {
         [ "$data_path" = /var/lib/raftlookupd ] || runuser -u raftlookupd -- test -w "$data_path" ||
             fail "the user raftlookupd cannot write to the data_path \"$data_path\": correct it, or create the directory"
     elif [ -n "$old_name" ] && [ "$old_name" != "$(setting name new/$config)" ] && [ -d "$data_path/log" ]; then
-        fail "this machine has the data of the member $old_name: install that member's directory, or empty the data path"
+        fail "according to /etc/$config, this machine has the data of the member $old_name: install that member's \
+directory, or empty the data path. If you have moved another member's data here, correct the name in that file"
     fi
 }
 
