@@ -5,7 +5,6 @@
 
 use raftlookupd_raft::health::Alarm;
 use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::types::LeaderId;
 use raftlookupd_raft::{MemberStatus, NodeHandle};
 use raftlookupd_storage::registry::values::MemberId;
 
@@ -21,7 +20,6 @@ use super::world::{CLIENT_TIMEOUT, World};
 #[derive(Clone, Copy)]
 pub struct DataCopy {
     id: MemberId,
-    vote: LeaderId,
     is_only_voter: bool,
 }
 
@@ -37,7 +35,6 @@ impl World {
         let member = observer::with(|observer| observer.invariants.members[&host]);
         self.hosts[host].copy = Some(DataCopy {
             id: member.id,
-            vote: member.vote.leader_id,
             is_only_voter: self.voters.len() == 1,
         });
         self.repair(host);
@@ -125,8 +122,7 @@ impl World {
             self.hosts[host].expected_error = Some(REMOVED_ERROR);
         }
         if copy.is_only_voter {
-            let restored = OnlyVoter::Restored(copy.vote);
-            observer::with(|observer| observer.only_voters.insert(host, restored));
+            observer::with(|observer| observer.only_voters.insert(host, OnlyVoter::Restored));
             // It then starts before it can ask anybody.
             if one_in(2) {
                 self.cut_off(host);

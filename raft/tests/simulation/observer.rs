@@ -5,13 +5,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use raftlookupd_raft::observer::{Observation, observe};
-use raftlookupd_raft::types::LeaderId;
 use raftlookupd_raft::{AffectedMember, Error};
 
 use super::aimed_faults::Aim;
 use super::context::{HostId, running_host};
 use super::file_system::FileSystem;
-use super::invariants::Invariants;
+use super::invariants::{Invariants, Member};
 
 thread_local! {
     static OBSERVER: RefCell<Observer> = RefCell::default();
@@ -29,9 +28,26 @@ pub struct Observer {
 /// Such a member elects itself unless a peer reaches it first. The design accepts that, so its steps are not checked then.
 #[derive(Clone, Copy, PartialEq)]
 pub enum OnlyVoter {
-    /// The vote in its copy. Any other shows that it has heard from a peer.
-    Restored(LeaderId),
+    Restored,
+    /// It has stored a vote for another member first.
+    Reached,
     Alone,
+}
+
+impl OnlyVoter {
+    /// Its state after a step. A process can end between storing a vote and reporting it, so the vote of a start counts too.
+    fn after(self, observation: Observation<'_>, before: Option<Member>) -> OnlyVoter {
+        match (self, observation, before) {
+            (OnlyVoter::Restored, Observation::Started { id, vote, .. }, _)
+            | (OnlyVoter::Restored, Observation::VoteStored(vote), Some(Member { id, .. }))
+                if vote.leader_id.node_id != id =>
+            {
+                OnlyVoter::Reached
+            }
+            (OnlyVoter::Restored, Observation::VoteStored(_), _) => OnlyVoter::Alone,
+            _ => self,
+        }
+    }
 }
 
 /// Begins to observe a new cluster, whose hosts have these file systems.
@@ -78,11 +94,8 @@ impl Observer {
             file_system.clone(),
             self.invariants.members.get(&host).copied(),
         );
-        if let (Observation::VoteStored(vote), Some(member)) = (observation, before)
-            && vote.leader_id.node_id == member.id
-            && self.only_voters.get(&host) == Some(&OnlyVoter::Restored(member.vote.leader_id))
-        {
-            self.only_voters.insert(host, OnlyVoter::Alone);
+        if let Some(only_voter) = self.only_voters.get_mut(&host) {
+            *only_voter = only_voter.after(observation, before);
         }
         if self.only_voters.get(&host) == Some(&OnlyVoter::Alone) {
             match (observation, before) {
