@@ -154,7 +154,12 @@ impl Process {
             panic!("the member is in a busy loop");
         });
         SimulatedDisk::set_current(None);
-        assert!(!context::has_panicked(), "a task has panicked");
+        assert!(
+            !context::has_panicked(),
+            "a task on {} has panicked at {} ms",
+            context::name(self.host),
+            now()
+        );
         context::set_running_host(None);
         FileSystem::set_current(None);
         has_used_disk
