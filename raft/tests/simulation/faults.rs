@@ -95,6 +95,7 @@ impl World {
             LinkFault::NoLargePackets => link.drops_large_packets = true,
             LinkFault::Delay(delay) => link.extra_delay = delay,
             LinkFault::LossPercent(percent) => link.loss_percent = percent,
+            LinkFault::ResetPercent(percent) => link.reset_percent = percent,
         });
     }
 
@@ -199,4 +200,5 @@ pub enum LinkFault {
     NoLargePackets,
     Delay(Time),
     LossPercent(u64),
+    ResetPercent(u64),
 }

@@ -61,7 +61,10 @@ impl Fault {
     }
 }
 
-pub const FAULTS: [Fault; 16] = [
+/// The only fault that lets a request take effect without its response, and lets the retry through at once.
+const RESETS: Fault = Fault::Links(LinkFault::ResetPercent(30));
+
+pub const FAULTS: [Fault; 17] = [
     Fault::Crash,
     Fault::Crash,
     Fault::PowerFailure,
@@ -78,6 +81,7 @@ pub const FAULTS: [Fault; 16] = [
     Fault::Links(LinkFault::NoLargePackets),
     Fault::Links(LinkFault::Delay(150)),
     Fault::Links(LinkFault::LossPercent(20)),
+    RESETS,
 ];
 
 const OPERATIONS: [Step; 16] = [
@@ -206,7 +210,7 @@ fn play_interrupted_requests() -> World {
     world.operator.lock().repeats_requests = !one_in(3);
     for _ in 0..between(3..=5) {
         world.is_idle = one_in(2);
-        let fault = choose(&[Fault::StalledDisk, choose(&FAULTS)]);
+        let fault = choose(&[Fault::StalledDisk, RESETS, choose(&FAULTS)]);
         let (named, mut victims) = (world.any_voter(), shuffled(world.voters.clone()));
         victims.sort_by_key(|host| *host != named);
         victims.truncate(choose(&[1, 1, victims.len() / 2 + 1, victims.len()]));
@@ -215,7 +219,7 @@ fn play_interrupted_requests() -> World {
         let round_trip = 2 * world.settings.max_delay + world.settings.max_sync_time;
         world.run_for(between(0..=4 * round_trip) / choose(&[1, 1, 8]));
         victims.iter().for_each(|host| world.inject(*host, fault));
-        // A request is retried within itself after ten seconds.
+        // The longer time outlasts a request and its repetition.
         world.run_for(choose(&[3 * SECOND, 12 * SECOND]));
         world.require_recovery(HEALTH_DELAY);
     }
@@ -376,7 +380,7 @@ impl World {
             (Step::Transfer, _) => self.transfer_leadership(at, host),
             (Step::Add, Some(spare)) if may_change && self.may_grow() => self.add(at, spare),
             (Step::Remove, _) if may_change && self.voters.len() > 1 => {
-                self.request_removal(at, host, one_in(4));
+                self.request_removal(at, host, one_in(2));
             }
             (Step::Add | Step::Remove, _) => {}
             (Step::Replace, _) => self.replace_machine(),

@@ -52,6 +52,8 @@ pub fn address(host: HostId) -> SocketAddr {
 pub struct Link {
     pub extra_delay: Time,
     pub loss_percent: u64,
+    /// How many of the writes in this direction end their connection instead of arriving.
+    pub reset_percent: u64,
     /// No packet passes in this direction.
     pub is_cut: bool,
     /// A firewall stops the connections that are dialled in this direction. Calls in the other direction work.
@@ -257,6 +259,10 @@ impl State {
         if self.pipes[pipe].is_silenced {
             return;
         }
+        let reset_percent = self.links[self.pipes[pipe].from][self.pipes[pipe].to].reset_percent;
+        if reset_percent > 0 && !bytes.is_empty() && between(1..=100) <= reset_percent {
+            return self.reset(pipe);
+        }
         self.pipes[pipe].last_sent_at = now();
         (now(), pipe, bytes.len()).hash(&mut self.hasher);
         // An alarm about a disk names the data path, which differs between runs.
@@ -268,6 +274,14 @@ impl State {
             .in_flight
             .push_back((arrival, bytes.to_vec()));
         self.busy_pipes.insert(pipe);
+    }
+
+    /// Ends both directions of a connection, as a proxy does when it restarts.
+    fn reset(&mut self, pipe: usize) {
+        for pipe in [pipe, pipe ^ 1] {
+            self.send(pipe, &[]);
+            self.pipes[pipe].is_silenced = true;
+        }
     }
 
     fn close(&mut self, pipe: usize) {
