@@ -61,10 +61,11 @@ impl Fault {
     }
 }
 
-/// The only fault that lets a request take effect without its response, and lets the retry through at once.
+/// The only fault that lets a request take effect without its response, and lets the retry through at once. It is not
+/// among the [`FAULTS`], which a majority must overcome in time: a leader can keep its office through it (`docs/limits.md`).
 const RESETS: Fault = Fault::Links(LinkFault::ResetPercent(30));
 
-pub const FAULTS: [Fault; 17] = [
+pub const FAULTS: [Fault; 16] = [
     Fault::Crash,
     Fault::Crash,
     Fault::PowerFailure,
@@ -81,10 +82,11 @@ pub const FAULTS: [Fault; 17] = [
     Fault::Links(LinkFault::NoLargePackets),
     Fault::Links(LinkFault::Delay(150)),
     Fault::Links(LinkFault::LossPercent(20)),
-    RESETS,
 ];
 
-const OPERATIONS: [Step; 16] = [
+const OPERATIONS: [Step; 18] = [
+    Step::Break(RESETS),
+    Step::Break(RESETS),
     Step::Blackout,
     Step::Blackout,
     Step::Blackout,
