@@ -125,7 +125,7 @@ impl DurableIndex {
         }
     }
 
-    /// How long a sync usually takes, or how long entries have been waiting for the current one if that is longer.
+    /// How long a sync usually takes, or how long entries or the vote have been waiting for the disk if that is longer.
     pub(crate) fn sync_time(&self) -> Duration {
         let progress = self.progress.borrow();
         let waiting_since = progress
@@ -133,7 +133,9 @@ impl DurableIndex {
             .filter(|_| progress.durable_end < progress.written_end);
         let waiting = waiting_since.map(|since| since.elapsed());
         let usual = self.wal.as_ref().map(RaftLog::estimated_sync_time);
-        usual.max(waiting).unwrap_or_default()
+        // While the vote is being stored, no entries are written, and so none wait.
+        let running = self.wal.as_ref().and_then(RaftLog::current_sync_elapsed);
+        usual.max(running).max(waiting).unwrap_or_default()
     }
 
     /// Records that entries from this index on are removed.

@@ -401,6 +401,25 @@ fn a_leader_that_loses_packets_steps_down() {
     play(script::<4>);
 }
 
+/// The hanging voter has no entry that waits for its disk. If it responded to the commit probe at once, it would complete the
+/// quorum of the leader's near voters.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_voter_that_hangs_while_it_stores_its_vote_does_not_make_a_slow_leader_seem_fast() {
+    play(|world, former, [hanging, others @ ..]: [HostId; 6]| {
+        world.is_idle = true;
+        world.run_for(SECOND);
+        world.slow_disk(hanging, FOREVER);
+        world.crash(former);
+        let (slow, _) = world.leader_and_term();
+        let majority = Vec::from_iter(others.into_iter().filter(|host| *host != slow));
+        for distant in &majority[..2] {
+            world.break_link(slow, *distant, LinkFault::Delay(150));
+        }
+        world.require_writes(&majority, RECOVERY_TIMEOUT);
+    });
+}
+
 /// While nearer voters form the quorum, the distant voter's reads succeed.
 #[test]
 #[ignore = "run by tests/run long"]
