@@ -88,14 +88,8 @@ impl Observation {
     ) -> bool {
         match (change, &before.members, &self.members) {
             (MembershipChange::TransferLeader { .. }, ..) => before.term == self.term,
-            // The removal of the leader begins with a transfer.
-            (MembershipChange::Remove { member, .. }, ..)
-                if before.term != self.term
-                    && before.leader.is_some()
-                    && before.member(member) == before.leader =>
-            {
-                false
-            }
+            // The removal of a leader begins with a transfer, and any voter may have led in between.
+            (MembershipChange::Remove { .. }, ..) if before.term != self.term => false,
             (_, Some(before), Some(now)) => before.index == now.index,
             _ => false,
         }
@@ -153,7 +147,8 @@ mod tests {
             (remove("m9"), same, same, refused),
             (remove("m1"), same, same, refused),
             (remove("m1"), same, &observed(2, &[1, 2, 3]), unknown),
-            (remove("m3"), same, &observed(2, &[1, 2, 3]), refused),
+            (remove("m3"), same, &observed(2, &[1, 2, 3]), unknown),
+            (add("m3", "3"), same, &observed(2, &[1, 2, 3]), refused),
             (transfer(None), lagging, changed, (Some(2), false)),
             (transfer(None), same, same, refused),
             (transfer(Some("m2")), same, changed, (Some(2), false)),
