@@ -168,6 +168,12 @@ impl World {
         fs::remove_dir_all(self.copy_path(host).join("sled")).unwrap();
     }
 
+    pub fn discard_copy(&mut self, host: HostId) {
+        if self.hosts[host].copy.take().is_some() {
+            fs::remove_dir_all(self.copy_path(host)).unwrap();
+        }
+    }
+
     /// Puts the copy of a data path back, and starts its member.
     pub fn restore(&mut self, host: HostId) {
         self.stop(host);

@@ -84,6 +84,10 @@ impl World {
 
     fn start_new_machine(&mut self, host: HostId, name: String) {
         self.stop(host);
+        // A member refuses to start on the data of another name.
+        if name != self.name(host) {
+            self.discard_copy(host);
+        }
         self.hosts[host].member_name = name;
         self.wipe(host);
     }
