@@ -75,7 +75,7 @@ impl DurableIndex {
         }
     }
 
-    /// Makes [`sync_time`](Self::sync_time) include the usual sync time of this WAL.
+    /// Makes [`sync_time`](Self::sync_time) include the sync time of this WAL.
     pub(crate) fn with_sync_times(mut self, log: RaftLog) -> Self {
         self.wal = Some(log);
         self
@@ -132,10 +132,8 @@ impl DurableIndex {
             .waiting_since
             .filter(|_| progress.durable_end < progress.written_end);
         let waiting = waiting_since.map(|since| since.elapsed());
-        let usual = self.wal.as_ref().map(RaftLog::estimated_sync_time);
-        // While the vote is being stored, no entries are written, and so none wait.
-        let running = self.wal.as_ref().and_then(RaftLog::current_sync_elapsed);
-        usual.max(running).max(waiting).unwrap_or_default()
+        let syncing = self.wal.as_ref().map(RaftLog::sync_time);
+        syncing.max(waiting).unwrap_or_default()
     }
 
     /// Records that entries from this index on are removed.

@@ -154,8 +154,7 @@ impl SelfCheck {
         if let Some(error) = self.wal.probe_disk() {
             return Err(Alarm::WritesFail(error));
         }
-        let running = self.wal.current_sync_elapsed().unwrap_or_default();
-        let sync_time = self.wal.estimated_sync_time().max(running);
+        let sync_time = self.wal.sync_time();
         if sync_time > self.view.store_timeout() {
             let reason = format!(
                 "its disk takes at least {} to sync",

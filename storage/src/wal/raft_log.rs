@@ -328,9 +328,10 @@ impl RaftLog {
         self.shared.sync_timer.histogram()
     }
 
-    /// The expected duration of the next sync: see [`SyncEstimate`](super::SyncEstimate).
-    pub fn estimated_sync_time(&self) -> Duration {
-        self.shared.sync_timer.estimate.lock().get()
+    /// The [expected](super::SyncEstimate) duration of a sync, or that of the running one if it is longer.
+    pub fn sync_time(&self) -> Duration {
+        let expected = self.shared.sync_timer.estimate.lock().get();
+        expected.max(self.current_sync_elapsed().unwrap_or_default())
     }
 
     /// For how long the current sync has been running; `None` if none is.

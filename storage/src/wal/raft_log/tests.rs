@@ -57,9 +57,7 @@ fn an_idle_log_detects_that_its_disk_has_recovered() {
         log.shared.sync_timer.estimate.lock().record(Duration::MAX);
     }
     log.shared.wake_thread();
-    wait_until("the estimate falls", || {
-        log.estimated_sync_time() < Duration::MAX
-    });
+    wait_until("the estimate falls", || log.sync_time() < Duration::MAX);
 }
 
 #[test]
@@ -68,7 +66,7 @@ fn the_sync_of_a_vote_counts_for_the_estimate() {
     for term in 1..=2 {
         log.save_vote(StoredVote { term, ..VOTE }).unwrap();
     }
-    assert!(log.estimated_sync_time() > Duration::ZERO);
+    assert!(log.sync_time() > Duration::ZERO);
 }
 
 fn modify_first_segment(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
