@@ -727,7 +727,7 @@ pub struct ClusterStatus {
     pub read_only: bool,
     /// The free space on the member's disk, in bytes.
     pub disk_free_bytes: u64,
-    /// Whether the member found its registry database damaged at startup, and rebuilt it.
+    /// Whether the member rebuilt the registry's tables at startup, as it does after damage or a full disk. Its log has the reason.
     pub registry_rebuilt: bool,
     /// When the files on disk were last checked for corruption, as Unix time in seconds. 0 before the first check.
     pub scrubbed_at: u64,

@@ -121,7 +121,7 @@ pub(super) fn encode_disk(encoder: &mut Encoder, status: &Status, node_metrics: 
     );
     encoder.gauge(
         "nsqlookup_registry_rebuilt",
-        "1 if the registry's tables were damaged when this member started, and were rebuilt",
+        "1 if this member rebuilt the registry's tables when it started, as it does after damage or a full disk",
         u8::from(status.registry_rebuilt),
     );
     encode_snapshots(encoder, &node_metrics.snapshots);

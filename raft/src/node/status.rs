@@ -48,7 +48,7 @@ pub struct Status {
     pub committed_events: u64,
     /// Size of the local log, in bytes.
     pub log_bytes: u64,
-    /// Whether the registry's tables were damaged when this member started, and were rebuilt.
+    /// Whether the registry's tables were damaged, missing or outdated when this member started, and were rebuilt.
     pub registry_rebuilt: bool,
     /// The durations of the log's disk syncs, in microseconds.
     pub sync_durations: HistogramSnapshot,
