@@ -45,18 +45,33 @@ fn a_member_whose_memory_is_almost_full_only_accepts_deletes() {
     member.wait_for_log("memory almost full");
 }
 
+/// Starts a member on this disk, with the topics `t0` to `t119`, two snapshots and a purged log. The next snapshot is
+/// due after 50 more changes at the latest, and not within 20.
+fn start_with_snapshots(disk: &SmallDisk) -> Member {
+    let mut member = Member::single(&["--snapshot-count=50"]);
+    member.data_path = disk.dir.join("data");
+    member.start_and_wait();
+    // In two steps, because the member looks only now and then whether a snapshot is due.
+    for (snapshots, numbers) in [(1, 0..55), (2, 55..120)] {
+        for number in numbers {
+            member.post_ok(&format!("/topic/create?topic=t{number}"));
+        }
+        wait_until("there is another snapshot", || {
+            member.snapshot_files().len() == snapshots
+        });
+    }
+    wait_until("the log is purged", || {
+        member.status_field("purged_index") != 0
+    });
+    member
+}
+
 #[test]
 fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     let Some(disk) = mount_or_skip() else {
         return;
     };
-    let mut member = Member::single(&[]);
-    member.data_path = disk.dir.join("data");
-    member.args = vec!["--snapshot-count=50".into()];
-    member.start_and_wait();
-    for number in 0..120 {
-        member.post_ok(&format!("/topic/create?topic=t{number}"));
-    }
+    let mut member = start_with_snapshots(&disk);
 
     disk.fill(2 << 20);
     wait_until_read_only_is(&member, true);
@@ -103,6 +118,30 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     disk.free_space();
     wait_until_read_only_is(&member, false);
     nsqd.register_with_retry("once-more", "");
+}
+
+#[test]
+fn tables_that_missed_a_snapshot_on_a_full_disk_are_rebuilt_and_not_kept_as_damaged() {
+    let Some(disk) = mount_or_skip() else {
+        return;
+    };
+    let mut member = start_with_snapshots(&disk);
+    let previous = member.snapshot_files().pop();
+    // Enough for the log and a snapshot, but not for the tables.
+    disk.fill(2_300 << 10);
+    for number in 0..50 {
+        member.post_ok(&format!("/topic/delete?topic=t{number}"));
+    }
+    member.wait_for_log("the registry's tables cannot be written now");
+    wait_until("there is another snapshot", || {
+        member.snapshot_files().pop() > previous
+    });
+    member.kill();
+    disk.free_space();
+    member.start();
+    assert_eq!(member.wait_for_topics().len(), 70);
+    assert_eq!(member.status_field("registry_rebuilt"), true);
+    assert!(!member.data_path.join("sled.damaged").exists());
 }
 
 #[test]
