@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -68,8 +68,8 @@ struct Inner {
     directory_lock: Mutex<()>,
     /// Whether a file was set aside, and none has been written since.
     needs_replacement: AtomicBool,
-    /// Whether a new file must leave the log room to grow.
-    is_log_growing: AtomicBool,
+    /// Tells whether a new file must leave the log room to grow. Unset until the member runs.
+    is_log_growing: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     counters: Counters,
 }
 
@@ -127,7 +127,7 @@ impl SnapshotFiles {
             files: Mutex::new(files),
             directory_lock: Mutex::default(),
             needs_replacement: AtomicBool::new(false),
-            is_log_growing: AtomicBool::new(false),
+            is_log_growing: OnceLock::new(),
             counters: Counters {
                 write_times: Histogram::new(WRITE_TIME_BUCKETS_MICROS),
                 failed: AtomicU64::new(0),
@@ -171,10 +171,12 @@ impl SnapshotFiles {
         self.0.files.lock().keys().rev().copied().collect()
     }
 
-    /// Sets whether the log is being appended to. If not, a snapshot may take the last free bytes, because only a
-    /// snapshot can free the log's space.
-    pub fn set_log_growing(&self, is_growing: bool) {
-        self.0.is_log_growing.store(is_growing, Ordering::Relaxed);
+    /// Makes snapshots leave the log its room while it is being appended to. Otherwise, a snapshot may take the last
+    /// free bytes, because only a snapshot can free the log's space. Only the first call has an effect.
+    pub fn leave_room_for_log(&self, is_log_growing: impl Fn() -> bool + Send + Sync + 'static) {
+        self.0
+            .is_log_growing
+            .get_or_init(|| Box::new(is_log_growing));
     }
 
     /// Writes a snapshot of the registry up to the entry at `index`, atomically and durably, if it fits. `encode` writes
@@ -224,7 +226,8 @@ impl SnapshotFiles {
         encode: impl Fn(&mut dyn Write, &Path) -> Result<u64>,
     ) -> Result<u64> {
         self.check_writable()?;
-        let reserve = MIN_APPEND_BYTES * u64::from(self.0.is_log_growing.load(Ordering::Relaxed));
+        let is_log_growing = self.0.is_log_growing.get().is_some_and(|ask| ask());
+        let reserve = MIN_APPEND_BYTES * u64::from(is_log_growing);
         let check_fits = |bytes: u64| check_free_space(&self.0.dir, bytes.saturating_add(reserve));
         // Finding the exact size takes as long as the snapshot itself.
         check_fits(max_bytes).or_else(|_| check_fits(encode(&mut std::io::sink(), path)?))?;

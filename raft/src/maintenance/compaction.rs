@@ -51,14 +51,6 @@ fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) ->
     index(metrics.snapshot).min(kept_up_to)
 }
 
-/// Makes snapshots leave the log its room, except while the disk is too full for appends. Runs until the member stops.
-pub(crate) async fn keep_log_reserve(snapshots: SnapshotFiles, is_full: impl Fn() -> bool) {
-    loop {
-        snapshots.set_log_growing(!is_full());
-        tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
-    }
-}
-
 impl Compaction {
     /// Takes snapshots until the member stops. A disk that is full is also almost full.
     pub(crate) async fn run(self, is_almost_full: impl Fn() -> bool, is_full: impl Fn() -> bool) {

@@ -69,7 +69,7 @@ use crate::leader_jobs::clock::slew_to_wall_clock;
 use crate::leader_jobs::expiry::ExpiryTask;
 use crate::leader_jobs::retention::RetentionTask;
 use crate::leader_jobs::sweep::sweep_periodically;
-use crate::maintenance::compaction::{Compaction, keep_log_reserve};
+use crate::maintenance::compaction::Compaction;
 use crate::maintenance::monitor_store;
 use crate::maintenance::repair::Repair;
 use crate::maintenance::scrub::Scrubber;
@@ -133,8 +133,9 @@ impl Node {
             is_at_least(SpaceLevel::Low),
             is_at_least(SpaceLevel::Exhausted),
         );
-        let (snapshots, refuses_appends) = (self.snapshots.clone(), is_full.clone());
-        tasks.spawn(keep_log_reserve(snapshots, refuses_appends));
+        let refuses_appends = is_full.clone();
+        self.snapshots
+            .leave_room_for_log(move || !refuses_appends());
         tasks.spawn(self.compaction().run(is_almost_full, is_full));
         tasks.spawn(self.repair_periodically());
         tasks.spawn(self.monitor_store());
