@@ -181,14 +181,14 @@ impl Alarm {
     pub fn raised_by(&self, member: &str) -> RaisedAlarm {
         let summary = match self {
             Alarm::NoSpace { path, free, needed } => format!(
-                "the disk of {member} is almost full: {path} has {} free, and needs {}. Registrations are \
-                 refused there until there is space",
+                "the disk of {member} is almost full: {path} has {} free, and needs {}. Registrations \
+                 there are not committed until there is space",
                 human_size(*free),
                 human_size(*needed)
             ),
             Alarm::NoInodes { path, free } => format!(
-                "the disk of {member} is almost full: {path} has {free} free inodes (see df -i). Registrations are \
-                 refused there until files are deleted"
+                "the disk of {member} is almost full: {path} has {free} free inodes (see df -i). Registrations \
+                 there are not committed until files are deleted"
             ),
             Alarm::NoMemory => format!(
                 "the memory of {member} is almost full: delete topics, or give the member more memory"

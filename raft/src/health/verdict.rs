@@ -613,8 +613,8 @@ mod tests {
             health.complaints(),
             [
                 "--tombstone-lifetime is 45s at a, but 1m0s at b, c",
-                "the disk of a is almost full: /data has 2 KiB free, and needs 64 MiB. Registrations are refused \
-                 there until there is space",
+                "the disk of a is almost full: /data has 2 KiB free, and needs 64 MiB. Registrations there are not \
+                 committed until there is space",
                 "a disk sync at b hangs: check its disk",
                 "the registry of a differs from that of b, c",
                 "writes at a take 2.3 s, with b as the leader",
