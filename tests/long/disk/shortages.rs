@@ -192,6 +192,12 @@ fn play(seed: u64, library: &Path) -> bool {
 
     let is_killed = work == Work::LostSnapshots || random.percent_chance(50);
     let restarts_while_full = is_killed && random.percent_chance(66);
+    if restarts_while_full && (work, part) == (Work::LostSnapshots, "sled") {
+        // Without a snapshot, the start needs the tables, and rightly waits for space.
+        wait_until("the member has a snapshot again", || {
+            victim.data_path.join("snapshots").exists() && !victim.snapshot_files().is_empty()
+        });
+    }
     if is_killed {
         victim.kill();
     }

@@ -38,7 +38,10 @@ fn damaged_tables_are_rebuilt() {
     // Before the first snapshot, the tables are almost empty.
     member.wait_for_log("snapshot taken");
     assert_eq!(member.terminate(), Some(0));
-    damage_largest_file(&member.data_path.join("sled"));
+    // If the beginning were intact, sled might drop the rest silently, and the tables would only look outdated.
+    let tables = member.data_path.join("sled/db");
+    let length = std::fs::metadata(&tables).unwrap().len();
+    std::fs::write(&tables, vec![0xA5; length as usize]).unwrap();
     member.start();
     for number in [0, 100, 199] {
         member.get_with_retry(&format!("/channels?topic=t{number}"));

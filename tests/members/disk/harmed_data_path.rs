@@ -43,8 +43,11 @@ fn a_member_repairs_what_a_clean_up_does_to_its_files() {
         member.wait_for_log_count(REPAIRED, count);
         if count > 1 {
             member.kill();
-            // The tables would hide the lack of a snapshot.
-            fs::remove_dir_all(member.data_path.join("sled")).unwrap();
+            // The tables would hide the lack of a snapshot. The member may not have rewritten them yet.
+            let tables = member.data_path.join("sled");
+            if tables.exists() {
+                fs::remove_dir_all(tables).unwrap();
+            }
             member.start();
             assert_eq!(member.wait_for_topics().len(), 5, "harm {count}");
         }
