@@ -11,6 +11,7 @@ use tokio::sync::oneshot::Receiver;
 use super::context::{HostId, SECOND, Time, name, now};
 use super::network::{HOSTS, address};
 use super::observer;
+use super::properties::RECOVERY_TIMEOUT;
 use super::world::World;
 
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
@@ -214,6 +215,16 @@ impl World {
             change.response.as_mut().map(Receiver::try_recv)
         {
             self.abandon_change();
+        }
+    }
+
+    /// Runs until the pending change has ended, or for as long as a recovery may take. One look is not enough, because
+    /// it can fall on a write that the leader has not applied yet.
+    pub fn await_pending_change(&mut self) {
+        let deadline = now() + RECOVERY_TIMEOUT;
+        while self.pending_change.is_some() && now() < deadline {
+            self.run_for(100);
+            self.update_voters();
         }
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use raftlookupd_raft::{Error, MembershipChange};
 
-use super::context::{FOREVER, HostId, SECOND, Time, between, choose, name, now, one_in, shuffled};
+use super::context::{FOREVER, HostId, SECOND, Time, between, choose, name, one_in, shuffled};
 use super::disk::Space;
 use super::faults::LinkFault;
 use super::network::HOSTS;
@@ -184,11 +184,7 @@ impl Request<'_> {
                 .run_until(|world| world.inspect(new, |_| ()).is_some());
             self.world.slow_disk(new, 1_200);
         }
-        let deadline = now() + RECOVERY_TIMEOUT;
-        while self.world.pending_change.is_some() && now() < deadline {
-            self.world.run_for(100);
-            self.world.update_voters();
-        }
+        self.world.await_pending_change();
         if is_slow {
             self.ill.insert(new, SlowDisk(1_200));
         } else {

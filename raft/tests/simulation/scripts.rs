@@ -180,7 +180,7 @@ fn a_voter_grants_a_pre_vote_to_an_unknown_candidate() {
         for new in [3, 4] {
             world.add(leader, new);
             world.run_for(4 * SECOND);
-            world.update_voters();
+            world.await_pending_change();
         }
         world.crash(leader);
         world.crash(old);

@@ -72,8 +72,7 @@ fn a_member_that_has_missed_a_replacement_follows_the_new_machine() {
         world.crash(old);
         world.run_for(4 * SECOND);
         world.replace(old, NEW);
-        world.run_for(RECOVERY_TIMEOUT);
-        world.update_voters();
+        world.await_pending_change();
         assert!(world.voters.contains(&NEW));
         world.change(leader, transfer_to(old)).unwrap();
         // The former leader's last attempt to replicate must not find the member.
