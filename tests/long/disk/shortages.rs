@@ -195,7 +195,7 @@ fn play(seed: u64, library: &Path) -> bool {
     if restarts_while_full && (work, part) == (Work::LostSnapshots, "sled") {
         // Without a snapshot, the start needs the tables, and rightly waits for space.
         wait_until("the member has a snapshot again", || {
-            victim.data_path.join("snapshots").exists() && !victim.snapshot_files().is_empty()
+            !victim.snapshot_files().is_empty()
         });
     }
     if is_killed {
@@ -296,7 +296,10 @@ fn cause(work: Work, cluster: &Cluster, fill_disk: impl FnOnce()) {
             leader.create_topics(number..number + 3);
             victim.pause();
             fill_disk();
-            fs::remove_dir_all(victim.data_path.join("snapshots")).unwrap();
+            // The member may be writing a snapshot, and would exit if that file were removed too.
+            for file in victim.snapshot_files() {
+                fs::remove_file(file).unwrap();
+            }
             victim.resume();
         }
     }
