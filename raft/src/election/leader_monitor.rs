@@ -127,7 +127,7 @@ impl LeaderMonitor {
             Some((id, *recent.iter().max()? - *recent.iter().min()?))
         };
         let reason_to_hand_over = if self.resource_limits.disk_state().accepts_writes() {
-            self.state.is_diverged().then_some(Reason::Diverged)
+            self.state.is_untrusted().then_some(Reason::Diverged)
         } else {
             Some(Reason::AcceptsNoWrites)
         };

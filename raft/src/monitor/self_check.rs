@@ -117,7 +117,7 @@ impl SelfCheck {
     /// `committed_events` is the number of this member's events that were committed at the previous check.
     async fn check(&self, committed_events: &mut u64) -> Result<(), Alarm> {
         let timeout = self.view.leader_loss_timeout().max(MIN_CHECK_TIMEOUT);
-        if !self.barrier.has_registry_matched() || self.state.is_diverged() {
+        if !self.barrier.has_registry_matched() || self.state.is_untrusted() {
             let reason = "its registry is not known to match the cluster's";
             return Err(Alarm::ReadsFail(reason.into()));
         }

@@ -239,7 +239,7 @@ impl NodeHandle {
 
     /// Whether the registry was found to match the cluster's after the start, and has not diverged since.
     pub fn matches_cluster(&self) -> bool {
-        self.node.barrier.has_registry_matched() && !self.node.state.is_diverged()
+        self.node.barrier.has_registry_matched() && !self.node.state.is_untrusted()
     }
 
     /// The node id of an earlier member of this name that is still a voter. Until this member has replaced it, the cluster

@@ -169,7 +169,7 @@ impl Barrier {
 
     /// After `Ok`, a read includes everything acknowledged by any member before this call.
     pub(crate) async fn wait(&self, timeout: Duration) -> Result<()> {
-        if self.source.state.is_diverged() {
+        if self.source.state.is_untrusted() {
             return Err(Error::NoQuorum);
         }
         if self.source.has_lease() {

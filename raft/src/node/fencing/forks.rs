@@ -90,7 +90,7 @@ impl ForkMonitor {
         let mut last_quorum = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if self.view.confirmed_leader().is_some() && !self.state.is_diverged() {
+            if self.view.confirmed_leader().is_some() && !self.state.is_untrusted() {
                 last_quorum = Instant::now();
             }
             let needs_advice = last_quorum.elapsed() > ADVICE_DELAY;
@@ -111,7 +111,7 @@ impl ForkMonitor {
             };
             let has_alarm = alarm.is_some();
             self.alarms.set(AlarmSource::Forks, alarm);
-            if !has_alarm && needs_advice && self.state.is_diverged() && !self.state.is_outdated() {
+            if !has_alarm && needs_advice && self.state.is_diverged() {
                 let advice = match self.confirm_quorum().await {
                     Some(_) => MAJORITY_AGREES_ADVICE,
                     None => NO_MAJORITY_ADVICE,
@@ -131,7 +131,7 @@ impl ForkMonitor {
             let since = harmless_since.get(id);
             since.is_some_and(|since| since.elapsed() > MIN_LEADERLESS_PERIOD)
         };
-        self.state.is_diverged() || !conflicts.keys().all(is_harmless)
+        self.state.is_untrusted() || !conflicts.keys().all(is_harmless)
     }
 
     /// Repeats the handshake with each peer with which a conflict is recorded. An old conflict proves nothing: the
