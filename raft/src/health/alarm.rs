@@ -131,6 +131,11 @@ pub enum Alarm {
         /// The name of a peer that remembers what this member lacks.
         witness: String,
     },
+    /// This member was restored from an older copy, and cannot reach the peer whose calls show that.
+    RollbackShownByCaller {
+        /// The name of that peer.
+        witness: String,
+    },
     /// This member was restored from a copy in which it is the only voter.
     OnlyVoterRolledBack {
         /// The name of a peer that remembers what this member lacks.
@@ -168,7 +173,9 @@ impl Alarm {
             Alarm::WritesSlow { .. } => AlarmKind::WritesSlow,
             Alarm::BackupsFail(_) => AlarmKind::BackupsFail,
             Alarm::FileUnusable { .. } | Alarm::DataPathDamaged(_) => AlarmKind::FileUnusable,
-            Alarm::RolledBack { .. } | Alarm::OnlyVoterRolledBack { .. } => AlarmKind::RolledBack,
+            Alarm::RolledBack { .. }
+            | Alarm::RollbackShownByCaller { .. }
+            | Alarm::OnlyVoterRolledBack { .. } => AlarmKind::RolledBack,
             Alarm::Forked(_) => AlarmKind::Forked,
             Alarm::ReadsFail(_) => AlarmKind::ReadsFail,
             Alarm::WritesFail(_) => AlarmKind::WritesFail,
@@ -237,6 +244,13 @@ impl Alarm {
             Alarm::RolledBack { witness } => format!(
                 "{}: keep its data, because the cluster has no quorum without it. Start the members that are down. \
                  If none is down, the history has forked, and `raftlookupd status` at {witness} shows the ways out",
+                describe_rollback(member, witness)
+            ),
+            Alarm::RollbackShownByCaller { witness } => format!(
+                "{}: run `raftlookupd status` at {witness}. If {witness} has a quorum without {member}, stop {member}, \
+                 run `raftlookupd recover --set-aside --data-path=DIR` there, and start it with the current members \
+                 in --initial-cluster. Otherwise, keep {member} running, and start the members that are down, as \
+                 {witness} lists them",
                 describe_rollback(member, witness)
             ),
             Alarm::OnlyVoterRolledBack { witness } => format!(

@@ -9,8 +9,11 @@
 //! without the others. So if there is no leader and all other voters respond, a member collects their records of it, and
 //! relearns its history from them. Both happen at the start, in `startup::rollback`.
 //!
+//! A copy may know no address of a current member, and learn of its rollback only from the peers that call it. It then
+//! [abstains](LocalIdentity::abstains) while those calls last, and asks for the operator.
+//!
 //! A restored member may also continue before it meets a peer with such a record. The history has then forked: see
-//! [`forks`]. A copy from a member's time as the only voter always continues: see [`only_voter`].
+//! [`forks`]. A copy from a member's time as the only voter usually continues at once: see [`only_voter`].
 
 pub(super) mod forks;
 pub(super) mod only_voter;

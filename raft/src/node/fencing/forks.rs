@@ -9,7 +9,8 @@
 //! |---|---|
 //! | lacks something, and the leader [confirms](super::quorum_confirmation) a quorum without it | it sets its data aside, and rejoins as a new member |
 //! | lacks something, and is the [only voter](super::only_voter) | it keeps its data, serves stale responses, and tells the operator the ways out |
-//! | lacks something | it keeps running, because the cluster may depend on it |
+//! | lacks something, has continued, and reaches the peer that shows that | it keeps running, because the cluster may depend on it |
+//! | lacks something, but is only called by such a peer | it keeps its data, and tells the operator the way out. Unless it has continued, it [abstains](crate::peer::identity::handshake::LocalIdentity::abstains) |
 //! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
 //! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
 //!
@@ -38,6 +39,7 @@ use crate::node::fencing::quorum_confirmation::{
     leader_known_at, peer_addresses, request_confirmation,
 };
 use crate::peer::client::PeerClient;
+use crate::peer::identity::handshake::Evidence;
 use crate::peer::message::Hello;
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
@@ -102,13 +104,7 @@ impl ForkMonitor {
                 fatal_sender.send_replace(Some(fatal_error));
                 return;
             }
-            let outdated = witness_against_only_voter(self.peers.local_identity(), &self.view);
-            let alarm = match (outdated, conflicts.witness) {
-                (Some(witness), _) => Some(Alarm::OnlyVoterRolledBack { witness }),
-                (None, Some(witness)) => Some(Alarm::RolledBack { witness }),
-                (None, None) => (needs_advice && !conflicts.forked_peers.is_empty())
-                    .then_some(Alarm::Forked(conflicts.forked_peers)),
-            };
+            let alarm = self.choose_alarm(conflicts, needs_advice);
             let has_alarm = alarm.is_some();
             self.alarms.set(AlarmSource::Forks, alarm);
             if !has_alarm && needs_advice && self.state.is_diverged() {
@@ -121,6 +117,34 @@ impl ForkMonitor {
                 }
             }
         }
+    }
+
+    /// The alarm for the first row of the table that applies.
+    fn choose_alarm(&self, conflicts: Conflicts, needs_advice: bool) -> Option<Alarm> {
+        let local_identity = self.peers.local_identity();
+        if let Some(witness) = witness_against_only_voter(local_identity, &self.view) {
+            return Some(Alarm::OnlyVoterRolledBack { witness });
+        }
+        if let Some(witness) = conflicts.witness {
+            return Some(Alarm::RolledBack { witness });
+        }
+        let is_removed = |id| {
+            self.state
+                .read(|db| db.member(id).is_some_and(|member| member.removed))
+        };
+        let mut callers = local_identity.recent_witnesses().into_iter();
+        let caller = callers.find(|caller| match caller.evidence {
+            Evidence::Record => true,
+            // Once this member's history has removed the caller, the operator has chosen that history.
+            Evidence::RecordAfterFork => !is_removed(caller.id),
+            Evidence::UnknownId => false,
+        });
+        if let Some(caller) = caller {
+            let witness = caller.name;
+            return Some(Alarm::RollbackShownByCaller { witness });
+        }
+        (needs_advice && !conflicts.forked_peers.is_empty())
+            .then_some(Alarm::Forked(conflicts.forked_peers))
     }
 
     /// Whether this member may have the only copy of acknowledged writes. A conflict that could not be checked counts.
@@ -248,6 +272,7 @@ pub(crate) async fn set_aside_at_next_start(
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_storage::event::{Event, Proposal};
     use tokio::time::sleep;
 
     use super::*;
@@ -298,6 +323,37 @@ mod tests {
             monitor.peers.local_identity().record_conflict(2, "2");
             monitor.check_conflicts().await;
             assert!(monitor.may_have_only_copy(), "the peer has a leader now");
+        });
+    }
+
+    #[test]
+    fn a_caller_raises_the_alarm_until_it_is_gone_or_removed() {
+        run(async {
+            let (verifier, peers) = FakeHosts::default().verifier_and_client();
+            let view = FakeMetrics::new(&[&[1, 2, 3]], Some(3)).view();
+            let monitor = monitor(view, verifier, peers);
+            let me = monitor.peers.local_identity();
+            let alarm = || monitor.choose_alarm(Conflicts::default(), false);
+            let witness = "m2".into();
+            let raised = Some(Alarm::RollbackShownByCaller { witness });
+            me.record_witness(2, "m2", Evidence::UnknownId);
+            for evidence in [Evidence::Record, Evidence::RecordAfterFork] {
+                assert_eq!(alarm(), None);
+                me.record_witness(2, "m2", evidence);
+                sleep(Duration::from_secs(29)).await;
+                assert_eq!(alarm(), raised);
+                sleep(Duration::from_secs(2)).await;
+            }
+
+            let removal = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![Event::RemoveMember { member: 2 }],
+            };
+            monitor.state.write(|db| db.apply(&removal)).unwrap();
+            me.record_witness(2, "m2", Evidence::RecordAfterFork);
+            assert_eq!(alarm(), None);
+            me.record_witness(2, "m2", Evidence::Record);
+            assert_eq!(alarm(), raised, "a member that abstains must say why");
         });
     }
 

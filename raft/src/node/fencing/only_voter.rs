@@ -11,9 +11,6 @@ use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::identity::handshake::LocalIdentity;
 
-/// Peers that have not called for this long count as stopped for good. A restart or an election takes less time.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Interval between checks whether the calls have ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -22,8 +19,8 @@ pub(super) fn witness_against_only_voter(
     local_identity: &LocalIdentity,
     view: &ClusterView,
 ) -> Option<String> {
-    let witness = local_identity.last_witness().borrow().clone()?;
-    (view.is_only_voter() && witness.seen_at.elapsed() < WITNESS_TIMEOUT).then_some(witness.name)
+    let witness = local_identity.recent_witnesses().into_iter().next()?;
+    view.is_only_voter().then_some(witness.name)
 }
 
 /// Marks the registry as outdated while there is such a peer. Runs for as long as the member does.
@@ -32,7 +29,7 @@ pub(crate) async fn monitor_only_voter(
     view: ClusterView,
     state: Arc<RegistryState>,
 ) {
-    let mut witnesses = local_identity.last_witness();
+    let mut witnesses = local_identity.watch_witnesses();
     loop {
         state.set_outdated(witness_against_only_voter(&local_identity, &view).is_some());
         tokio::select! {
@@ -49,6 +46,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::peer::identity::handshake::Evidence;
     use crate::tests::fixtures::{FakeMetrics, empty_registry, local_identity, run, settle};
 
     fn monitor(voters: &[MemberId]) -> (FakeMetrics, Arc<LocalIdentity>, Arc<RegistryState>) {
@@ -69,7 +67,7 @@ mod tests {
             settle().await;
             assert!(!state.is_outdated());
             for _ in 0..2 {
-                me.record_witness("m2");
+                me.record_witness(2, "m2", Evidence::UnknownId);
                 settle().await;
                 assert!(state.is_outdated());
                 sleep(Duration::from_secs(29)).await;
@@ -85,7 +83,7 @@ mod tests {
     fn one_of_several_voters_is_not_outdated() {
         run(async {
             let (_metrics, me, state) = monitor(&[1, 2, 3]);
-            me.record_witness("m2");
+            me.record_witness(2, "m2", Evidence::UnknownId);
             sleep(Duration::from_secs(1)).await;
             assert!(!state.is_outdated());
         });

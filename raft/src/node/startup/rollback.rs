@@ -192,7 +192,7 @@ pub(crate) struct PeerEvidence {
 }
 
 /// Queries the members at all known addresses. Returns the evidence of the other voters, by id; `None` if one of them
-/// is missing, or none has loaded.
+/// or a witness is missing, or none has loaded.
 async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, PeerEvidence>> {
     let addresses = peer_addresses(&opened.hello, &opened.verifier);
     let mut evidence = collect_evidence_at(opened, &addresses).await;
@@ -210,6 +210,11 @@ async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, Pe
         .filter(|candidate| !addresses.contains(candidate))
         .collect();
     evidence.extend(collect_evidence_at(opened, &more).await);
+    // A caller that this member cannot reach may know that these voters have been replaced.
+    let witnesses = opened.local_identity.recent_witnesses();
+    if !witnesses.iter().all(|it| evidence.contains_key(&it.id)) {
+        return None;
+    }
     let own = opened.local_identity.cluster_node_id()?.id;
     let mut voters: BTreeSet<MemberId> = voters(&evidence)?.into_iter().map(|(id, _)| id).collect();
     // A member that was removed must not come back.

@@ -4,10 +4,12 @@ use raftlookupd_storage::event::{Event, Proposal};
 
 use super::*;
 use crate::membership_change::MembershipChange;
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{ClusterNodeId, ConnectionRefusal, Recipient};
 use crate::peer::message::{
     ConfirmQuorumRequest, DiskStateRequest, JoinRequest, KeepAliveRequest, LinkReport,
-    ProgressRequest, RemovalNotice, Rpc, StepDownRequest, SubmitBatchRequest, TimedChangeRequest,
+    PreVoteRequest, ProgressRequest, RemovalNotice, Rpc, StepDownRequest, SubmitBatchRequest,
+    TimedChangeRequest,
 };
 use crate::tests::fixtures::{create_topic, first_batch, guest_request, hello, local_identity};
 use crate::types::PeerNode;
@@ -156,6 +158,34 @@ fn a_member_that_has_diverged_or_is_stopping_does_not_take_over() {
             for request in [DiskStateRequest.into_request(), step_down()] {
                 assert_eq!(member.rejects(2, request).await, is_diverged || is_stopping);
             }
+        }
+    });
+}
+
+#[test]
+fn a_member_that_a_caller_shows_its_rollback_counts_for_no_quorum_unless_it_has_continued() {
+    run_in_real_time(async {
+        for has_continued in [false, true] {
+            let member = Member::start().await;
+            if has_continued {
+                assert_eq!(member.grants(1, 1).await, [true; 2]);
+            }
+            let mut call = guest_request(&local_identity(3));
+            call.peer_record = Some(PeerRecord {
+                id: 1,
+                boot_id: 99,
+                watermark: AckWatermark::default(),
+                incarnation: 0,
+            });
+            let refusal = member.server.service().admit(&call).await;
+            assert_eq!(refusal, Err(ConnectionRefusal::ReceiverRolledBack));
+
+            let pre_vote = PreVoteRequest { last_log_id: None }.into_request();
+            assert_eq!(member.rejects(2, pre_vote).await, !has_continued);
+            assert_eq!(member.grants(1, 1).await, [has_continued; 2]);
+            let entries = commit_first_entry(1, 2);
+            assert_eq!(member.rejects(2, entries).await, !has_continued);
+            assert_eq!(member.confirms(1).await, [has_continued; 2]);
         }
     });
 }

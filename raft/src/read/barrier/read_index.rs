@@ -57,6 +57,10 @@ impl FetchReadIndex for ReadIndexClient {
     /// Also updates the cluster's clock.
     async fn fetch_read_index(&self) -> Option<u64> {
         let leader = self.source.voted_for()?;
+        // A round counts this member as one of the voters that confirm the leader.
+        if self.peers.local_identity().abstains() {
+            return None;
+        }
         // The request itself says that this member still has that vote.
         observer::report(|| Observation::LeaderConfirmed(leader));
         let requested_at = Instant::now();

@@ -11,7 +11,7 @@ use crate::config::BootstrapMode;
 use crate::node::tests::config;
 use crate::peer::connection::{ConnectFuture, Stream};
 use crate::peer::identity::boot_history::AckWatermark;
-use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
+use crate::peer::identity::handshake::{ClusterNodeId, Evidence, LocalIdentity};
 use crate::peer::message::{ClusterInfo, HelloResponse, RemoteError, Request, Response};
 use crate::peer::server::ConnectionLimiter;
 use crate::tests::fixtures::{FakeHosts, hello, local_identity, node, run, run_in_real_time};
@@ -104,6 +104,26 @@ fn evidence_is_needed_from_exactly_the_other_voters_of_the_newest_log() {
             let evidence = collect_evidence(&opened).await;
             let ids = evidence.map(|evidence| Vec::from_iter(evidence.into_keys()));
             assert_eq!(ids.as_deref(), expected, "{what}");
+        }
+    });
+}
+
+/// Member 2 has been replaced by member 4, whose address the copy does not have.
+#[test]
+fn evidence_is_needed_from_every_witness() {
+    run_in_real_time(async {
+        let (dir, hosts) = (tempdir().unwrap(), FakeHosts::default());
+        let opened = open(&dir, &hosts).await;
+        for id in [2, 3] {
+            let response = |_| Response::LogInfo(log_of_term(1, &[1, 2]));
+            hosts.start_responding(&address(id), local_identity(id), response);
+        }
+        for (witness, is_enough) in [(2, true), (3, true), (4, false)] {
+            opened
+                .local_identity
+                .record_witness(witness, "any", Evidence::Record);
+            let evidence = collect_evidence(&opened).await;
+            assert_eq!(evidence.is_some(), is_enough, "{witness}");
         }
     });
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
@@ -14,6 +15,13 @@ use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, 
 use crate::error::{Error, Result};
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
 use crate::types::LogId;
+
+/// A witness that has not been in contact for this long counts as stopped for good. A restart or an election takes less
+/// time.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// More members than any cluster has. The callers choose their ids, so the number needs a bound.
+const MAX_WITNESSES: usize = 64;
 
 /// The reason why this process is fenced, and must not act for its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,11 +35,24 @@ pub(crate) enum FenceReason {
     },
 }
 
-/// A peer whose handshake has shown that this member's data path does not cover its record.
+/// A peer whose handshake has shown that it remembers something that this member's data path lacks.
 #[derive(Debug, Clone)]
 pub(crate) struct Witness {
+    pub(crate) id: MemberId,
     pub(crate) name: String,
-    pub(crate) seen_at: Instant,
+    pub(crate) evidence: Evidence,
+    seen_at: Instant,
+}
+
+/// What a witness has shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// A record that the data path does not cover.
+    Record,
+    /// The same, after this member had continued from its copy: see [`BootHistory::has_forked`].
+    RecordAfterFork,
+    /// A node id that this member, as the only voter, has never given out. It means nothing once the member has caught up.
+    UnknownId,
 }
 
 /// The client of an accepted connection.
@@ -68,7 +89,7 @@ pub(crate) struct LocalIdentity {
     forgotten: Mutex<BTreeSet<AckWatermark>>,
     /// The peers whose last handshake showed that they or this member were rolled back, with their addresses.
     conflicts: Mutex<BTreeMap<MemberId, String>>,
-    last_witness: watch::Sender<Option<Witness>>,
+    witnesses: watch::Sender<Vec<Witness>>,
 }
 
 impl LocalIdentity {
@@ -103,7 +124,7 @@ impl LocalIdentity {
             fence_reason: watch::Sender::new(None),
             forgotten: Mutex::default(),
             conflicts: Mutex::default(),
-            last_witness: watch::Sender::new(None),
+            witnesses: watch::Sender::default(),
         })
     }
 
@@ -137,6 +158,15 @@ impl LocalIdentity {
             .has_forked(record, *self.acknowledged.lock())
     }
 
+    /// Classifies a record that the data path does not cover.
+    pub(crate) fn evidence_of(&self, record: &PeerRecord) -> Evidence {
+        if self.has_forked(record) {
+            Evidence::RecordAfterFork
+        } else {
+            Evidence::Record
+        }
+    }
+
     /// Remembers that this process does not cover this record.
     pub(crate) fn record_uncovered(&self, record: &PeerRecord) {
         let is_own_boot = self.boot_history.current_boot_id() == Some(record.boot_id);
@@ -145,17 +175,40 @@ impl LocalIdentity {
         }
     }
 
-    /// Records that this peer has just shown a record that the data path does not cover, whichever of the two has dialled.
-    pub(crate) fn record_witness(&self, name: &str) {
-        self.last_witness.send_replace(Some(Witness {
-            name: name.into(),
-            seen_at: Instant::now(),
-        }));
+    /// Records that this peer has just shown what the data path lacks, whichever of the two has dialled.
+    pub(crate) fn record_witness(&self, id: MemberId, name: &str, evidence: Evidence) {
+        self.witnesses.send_modify(|witnesses| {
+            witnesses.retain(|witness| witness.id != id);
+            if witnesses.len() == MAX_WITNESSES {
+                witnesses.remove(0);
+            }
+            witnesses.push(Witness {
+                id,
+                name: name.into(),
+                evidence,
+                seen_at: Instant::now(),
+            });
+        });
     }
 
-    /// Subscribes to the peer that has last shown such a record.
-    pub(crate) fn last_witness(&self) -> watch::Receiver<Option<Witness>> {
-        self.last_witness.subscribe()
+    /// The peers that have recently shown what the data path lacks, in the order of their ids.
+    pub(crate) fn recent_witnesses(&self) -> Vec<Witness> {
+        let mut witnesses = self.witnesses.borrow().clone();
+        witnesses.retain(|witness| witness.seen_at.elapsed() < WITNESS_TIMEOUT);
+        witnesses.sort_by_key(|witness| witness.id);
+        witnesses
+    }
+
+    /// Subscribes to the calls of [`record_witness`](Self::record_witness).
+    pub(crate) fn watch_witnesses(&self) -> watch::Receiver<Vec<Witness>> {
+        self.witnesses.subscribe()
+    }
+
+    /// Whether this member must not count towards any quorum, because it has been shown that it was rolled back. A member
+    /// that had already continued does not abstain, because its side may have the only quorum.
+    pub(crate) fn abstains(&self) -> bool {
+        let witnesses = self.recent_witnesses();
+        witnesses.iter().any(|it| it.evidence == Evidence::Record)
     }
 
     /// Records that this member or the peer at this address does not cover the other's record.
@@ -173,9 +226,10 @@ impl LocalIdentity {
         self.conflicts.lock().clone()
     }
 
-    /// Whether this member may vote for a candidate whose log ends at `last`: see [`BootHistory::may_vote_for`].
+    /// Whether this member may vote for a candidate, including itself, whose log ends at `last`: see
+    /// [`BootHistory::may_vote_for`].
     pub(crate) fn may_vote_for(&self, last: Option<LogId>) -> bool {
-        self.boot_history.may_vote_for(last)
+        !self.abstains() && self.boot_history.may_vote_for(last)
     }
 
     /// Fences this process. The first reason is kept, except that a duplicate node takes precedence over a rollback.
@@ -235,11 +289,13 @@ impl LocalIdentity {
             theirs.filter(|node_id| ours.is_some_and(|ours| ours.cluster == node_id.cluster));
         // A record counts only within this cluster. It is checked before guests are admitted, because a dial-back
         // comes as a guest, and must learn of a rollback.
-        if theirs.is_some()
+        if let Some(caller) = theirs
             && let Some(known) = &handshake_request.peer_record
             && !self.covers_peer_record(known)
         {
-            self.record_witness(&handshake_request.from.name);
+            // This does not fence the process. It may know no address at which it could ask for a way out.
+            let name = &handshake_request.from.name;
+            self.record_witness(caller.id, name, self.evidence_of(known));
             return Err(ConnectionRefusal::ReceiverRolledBack);
         }
         // Any process may ask for this member's identity.

@@ -1,11 +1,14 @@
 //! Tests the admission rules, and the encoding of the handshake.
 
+use std::time::Duration;
+
 use raftlookupd_storage::encoding::encode;
+use tokio::time::sleep;
 
 use super::*;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::wire::PRELUDE_BYTES;
-use crate::tests::fixtures::guest_request;
+use crate::tests::fixtures::{guest_request, run};
 use crate::types::LeaderId;
 
 fn member(name: &str, instance: u128, cluster: u128, id: MemberId) -> LocalIdentity {
@@ -127,6 +130,27 @@ fn a_rolled_back_process_is_refused() {
         request.peer_record = Some(record);
         assert_eq!(b.admit(&request, |_| None), expected, "{record:?}");
     }
+}
+
+#[test]
+fn a_member_abstains_until_30_seconds_after_the_last_call_of_a_witness() {
+    run(async {
+        let me = member("a", 10, 7, 1);
+        assert!(me.may_vote_for(None));
+        for _ in 0..2 {
+            me.record_witness(2, "b", Evidence::Record);
+            // A peer whose record is from before an earlier restore does not cancel that.
+            me.record_witness(3, "c", Evidence::RecordAfterFork);
+            sleep(Duration::from_secs(29)).await;
+            assert!(!me.may_vote_for(None));
+        }
+        me.record_witness(3, "c", Evidence::RecordAfterFork);
+        sleep(Duration::from_secs(2)).await;
+        assert!(me.may_vote_for(None));
+
+        (0..1_000).for_each(|id| me.record_witness(id, "stranger", Evidence::Record));
+        assert!(me.recent_witnesses().len() < 100);
+    });
 }
 
 #[test]
