@@ -96,7 +96,8 @@ impl FatalError {
     pub(crate) fn removed(name: &str) -> FatalError {
         FatalError::Removed(format!(
             "this member was removed from the cluster, or replaced by another member with the same name; to \
-             admit it again, give it an empty data path and run `raftlookupd cluster add {name} ADDRESS`"
+             admit it again, give it an empty data path. If `raftlookupd status` no longer lists {name}, also run \
+             `raftlookupd cluster add {name} ADDRESS`"
         ))
     }
 }

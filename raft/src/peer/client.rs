@@ -23,6 +23,7 @@ use crate::log_limiter::LogRateLimiter;
 use crate::peer::connection::{Connector, DialError, dial_as_guest};
 use crate::peer::contacts::{Contact, Contacts};
 use crate::peer::frames::encode_frame;
+use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{ConnectionRefusal, LocalIdentity};
 use crate::peer::message::{ConnectionClass, RemoteError, Response, Rpc};
 use crate::peer::verifier::PeerVerifier;
@@ -89,6 +90,8 @@ impl From<DialError> for CallError {
 pub(crate) struct PeerClient {
     pool: Pool,
     refusal_log_limiter: Arc<LogRateLimiter>,
+    /// The record that [`call_address`](Self::call_address) presents in its handshake.
+    presented_record: Option<PeerRecord>,
     /// Cancelled when this member is about to stop. Failed calls are then no longer logged, because the other members
     /// often stop too.
     pub(crate) shutting_down: CancellationToken,
@@ -104,6 +107,7 @@ impl PeerClient {
         PeerClient {
             pool: Pool::new(local, connector, verifier),
             refusal_log_limiter: Arc::default(),
+            presented_record: None,
             shutting_down: CancellationToken::new(),
         }
     }
@@ -122,6 +126,14 @@ impl PeerClient {
         let mut client = self.clone();
         client.pool.resends = false;
         client
+    }
+
+    /// Returns a client whose calls to an address fail if they reach this member on an older copy of its data path.
+    pub(crate) fn presenting_record_of(&self, id: MemberId) -> Self {
+        PeerClient {
+            presented_record: self.pool.verifier.peer_record(id),
+            ..self.clone()
+        }
     }
 
     /// A client that stores nothing about the peers it reaches.
@@ -176,7 +188,8 @@ impl PeerClient {
     ) -> Result<Q::Response, CallError> {
         let mut frame = encode_request(request, ConnectionClass::Small)?;
         let exchange = async {
-            let dialled = dial_as_guest(&*self.pool.connector, &self.pool.local, None, address);
+            let record = self.presented_record;
+            let dialled = dial_as_guest(&*self.pool.connector, &self.pool.local, record, address);
             let (mut connection, outcome) = dialled.await?;
             outcome.check_accepted()?;
             if connection.release < Q::MIN_RELEASE {

@@ -99,12 +99,27 @@ pub(crate) struct FakeMetrics(watch::Sender<ServerMetrics>);
 impl FakeMetrics {
     /// Creates members 1 to 9, with `configs` as the voters. Several sets make a joint configuration.
     pub(crate) fn new(configs: &[&[MemberId]], leader: Option<MemberId>) -> Self {
+        FakeMetrics::with_members(configs, 1..=9, leader, None)
+    }
+
+    /// Creates only these voters, with the entry at this index, and without a leader.
+    pub(crate) fn with_only(voters: &[MemberId], index: u64) -> Self {
+        let entry = applied_point(index).log_id;
+        FakeMetrics::with_members(&[voters], voters.iter().copied(), None, entry)
+    }
+
+    fn with_members(
+        configs: &[&[MemberId]],
+        members: impl Iterator<Item = MemberId>,
+        leader: Option<MemberId>,
+        entry: Option<LogId>,
+    ) -> Self {
         let configs = configs.iter().map(|ids| ids.iter().copied().collect());
-        let nodes: BTreeMap<MemberId, PeerNode> = (1..=9).map(|id| (id, node(id))).collect();
+        let nodes: BTreeMap<MemberId, PeerNode> = members.map(|id| (id, node(id))).collect();
         let membership = Membership::new(configs.collect(), nodes);
         FakeMetrics(watch::Sender::new(ServerMetrics {
             id: 1,
-            membership_config: Arc::new(StoredMembership::new(None::<LogId>, membership)),
+            membership_config: Arc::new(StoredMembership::new(entry, membership)),
             current_leader: leader,
             ..ServerMetrics::default()
         }))

@@ -1,7 +1,7 @@
 //! Detects that this member was removed from the cluster.
 //!
 //! The leader notifies a removed member once. A member that misses the notification receives no further messages, so it
-//! polls the other members. One whose log lacks its own admission may know none of them, and asks `--initial-cluster`.
+//! polls the current voters. Its own log may be too short or too old to name them, so it asks `--initial-cluster` first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const NOTIFICATION_DELAY: Duration = Duration::from_millis(100);
 /// Interval between checks for a removal.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Stops the member when a majority of the voters that it knows have a leader and do not list it as a member. A single
+/// Stops the member when a majority of the current voters have a leader and do not list it as a member. A single
 /// voter may lag behind, but a majority cannot, since a majority has accepted every change.
 pub(crate) async fn monitor_removal(
     hello: Hello,
@@ -68,22 +68,26 @@ pub(crate) async fn monitor_removal(
 }
 
 async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &PeerClient) -> bool {
-    // Only the other voters count. A leaving member does not get the last entry of its removal, and still sees itself
-    // as a voter.
-    let mut others = view.other_voters();
-    if !view.is_member(view.own_id())
-        && let Some(listed) = voters_known_to_listed_member(hello, cluster, peers).await
-    {
-        others = listed;
-    }
+    // Of its own voters, only the others count. A leaving member does not get the last entry of its removal, and still
+    // sees itself as a voter.
+    let listed = voters_known_to_listed_member(hello, cluster, view, peers).await;
+    let others = listed.unwrap_or_else(|| view.other_voters());
     let voters = others.iter().map(|(id, _)| *id).collect();
     let mut confirmations = Vec::new();
     for (id, node) in others {
-        // A peer that was restored from an older copy may only have forgotten this member.
+        // A peer that was restored from an older copy may only have forgotten this member. If that is not known
+        // yet, the peer refuses the record.
         if peers.local_identity().conflicts().contains_key(&id) {
             continue;
         }
+        // The handshake would fence a member that abstains. Its next start finds only the listed members again, so with
+        // any other it would restart in a loop.
+        let mut listed = hello.initial_cluster.iter();
+        if peers.local_identity().abstains() && !listed.any(|(_, at)| *at == node.address) {
+            continue;
+        }
         let response = peers
+            .presenting_record_of(id)
             .call_any_address(id, &node, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
             .await;
         let members = members_with_leader(response, cluster);
@@ -93,10 +97,12 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
     is_quorum(&[voters], |id| confirmations.contains(&id))
 }
 
-/// The voters according to the first member in `--initial-cluster` that belongs to this cluster and has a leader.
+/// The voters according to the first member in `--initial-cluster` that belongs to this cluster, has a leader, and is not
+/// known to be behind this member.
 async fn voters_known_to_listed_member(
     hello: &Hello,
     cluster: u128,
+    view: &ClusterView,
     peers: &PeerClient,
 ) -> Option<Vec<(MemberId, PeerNode)>> {
     let listed = hello.initial_cluster.iter();
@@ -107,9 +113,14 @@ async fn voters_known_to_listed_member(
         };
         // A Hello does not tell voters from learners, and an announced member would never confirm anything.
         let log = peers.call_address(address, LogInfoRequest, CONNECT_AND_RPC_TIMEOUT);
-        let voters = log.await.ok()?.voters;
-        members.retain(|(id, _)| voters.iter().any(|(voter, _)| voter == id));
-        return Some(members);
+        let log = log.await.ok()?;
+        members.retain(|(id, _)| log.voters.iter().any(|(voter, _)| voter == id));
+        // An old copy from before this member's admission can have a leader too. It must not confirm a removal.
+        let is_behind = log.last_log_id.map_or(0, |id| id.index) < view.membership_index()
+            || members.iter().any(|(id, _)| view.is_former_member(*id));
+        if !is_behind {
+            return Some(members);
+        }
     }
     None
 }
@@ -130,8 +141,12 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::peer::message::{ClusterInfo, Request, Response};
-    use crate::tests::fixtures::{FakeMetrics, fake_peers, hello, node, run};
+    use crate::peer::identity::handshake::Evidence;
+    use crate::peer::message::{ClusterInfo, LogInfo, Request, Response};
+    use crate::tests::fixtures::{
+        FakeHosts, FakeMetrics, fake_peers, hello, local_identity, node, run, verify_new_process,
+    };
+    use crate::types::{LeaderId, LogId};
 
     const CLUSTER: u128 = 7;
 
@@ -274,6 +289,78 @@ mod tests {
             assert!(!fixture.detects_removal_within(60).await);
             fixture.peers.local_identity().forget_conflict(3);
             assert!(fixture.detects_removal_within(2).await);
+        });
+    }
+
+    #[test]
+    fn a_member_that_abstains_does_not_query_unlisted_peers() {
+        run(async {
+            let fixture = Fixture::new([misses_us(), misses_us()]);
+            let me = fixture.peers.local_identity();
+            me.record_witness(4, "m4", Evidence::Record);
+            assert!(!fixture.detects_removal_within(29).await);
+            assert!(fixture.detects_removal_within(3).await);
+        });
+    }
+
+    /// Whether member 1, whose log has these members at index 10, finds that it was removed. Its list names the first of
+    /// `running`, which have a leader, are their own voters, and have a log up to `last_index`.
+    /// It has met an earlier process of `restored`.
+    async fn finds_removal(
+        members: &[MemberId],
+        running: &'static [MemberId],
+        last_index: u64,
+        restored: Option<MemberId>,
+    ) -> bool {
+        let hosts = FakeHosts::default();
+        let (verifier, peers) = hosts.verifier_and_client();
+        if let Some(id) = restored {
+            verify_new_process(&verifier, id).await;
+        }
+        for &id in running {
+            let respond = move |request| match request {
+                Request::LogInfo(_) => Response::LogInfo(LogInfo {
+                    term: 1,
+                    last_log_id: Some(LogId::new(LeaderId::new(1, 2), last_index)),
+                    voters: Vec::from_iter(running.iter().map(|id| (*id, node(*id).address))),
+                }),
+                _ => Response::Hello(HelloResponse {
+                    identity: hello(id),
+                    cluster_id: Some(CLUSTER),
+                    is_loaded: true,
+                    cluster: Some(ClusterInfo {
+                        id: CLUSTER,
+                        members: Vec::from_iter(running.iter().map(|id| (*id, node(*id)))),
+                        leader: Some(running[0]),
+                    }),
+                }),
+            };
+            hosts.start_responding(&node(id).address, local_identity(id), respond);
+        }
+        let listed = node(running[0]);
+        let hello = Hello {
+            initial_cluster: vec![(listed.name, listed.address)],
+            ..hello(1)
+        };
+        let view = FakeMetrics::with_only(members, 10).view();
+        is_removed(&hello, CLUSTER, &view, &peers).await
+    }
+
+    #[test]
+    fn the_current_voters_confirm_a_removal_although_a_voter_of_the_copy_is_gone() {
+        run(async {
+            assert!(finds_removal(&[1, 2, 3], &[2, 4, 5], 20, None).await);
+        });
+    }
+
+    #[test]
+    fn an_old_copy_of_an_only_voter_confirms_no_removal() {
+        run(async {
+            let (three, replaced) = (&[1, 2, 3], &[1, 3, 4]);
+            assert!(finds_removal(three, &[2], 20, None).await, "no copy");
+            assert!(!finds_removal(three, &[2], 9, None).await);
+            assert!(!finds_removal(three, &[2], 20, Some(2)).await);
+            assert!(!finds_removal(replaced, &[2], 20, None).await);
         });
     }
 }
