@@ -423,7 +423,7 @@ impl NodeHandle {
                 name: member.name,
                 address: member.peer_address,
                 since_last_response: since_last_response(member.id),
-                refusal: contacts.get(member.id).and_then(|contact| contact.refusal),
+                refusal: self.node.view.refusal_by(member.id),
                 role: Role::from_flags(member.has_joined, member.is_voter),
                 lag: known.and_then(|known| known.lag),
                 since_last_ack: known.and_then(|known| known.since_last_ack),

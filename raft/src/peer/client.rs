@@ -240,10 +240,18 @@ impl PeerClient {
         }
         let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
+        let namesake = match failure {
+            Some(CallError::Rejected {
+                peer: found,
+                refusal: ConnectionRefusal::WrongMember { id },
+            }) if found == name => Some(*id),
+            _ => None,
+        };
         let (has_responded_before, earlier_failures, is_joining) =
             self.pool.contacts.update(peer, |contact| {
                 let has_responded_before = contact.last.last_response.is_some();
                 contact.refusal = refusal;
+                contact.namesake = namesake;
                 (
                     has_responded_before,
                     record_call(contact, failure),
@@ -280,7 +288,7 @@ impl PeerClient {
         }) = error
             && !refusal.is_transient()
             // A member that lost its disk returns with a higher id, which is logged elsewhere.
-            && !(found == name && matches!(refusal, ConnectionRefusal::WrongMember { id } if *id > peer))
+            && namesake.is_none_or(|id| id < peer)
             && self
                 .refusal_log_limiter
                 .allows(&format!("{name} {address} {refusal}"))
