@@ -527,8 +527,9 @@ impl MembershipCoordinator {
         if is_voter && !force {
             cluster = self.measure().await?;
             self.check_change(&cluster, &voters).map_err(|harm| {
+                // `cluster replace` shows this text too, and has no such flag.
                 RemoteError::Rejected(format!(
-                    "without {name}, {harm}, or repeat the command with --force"
+                    "without {name}, {harm}, or run `raftlookupd cluster remove {member}` with --force"
                 ))
             })?;
         }

@@ -147,7 +147,8 @@ fn any_member_can_be_removed_and_its_id_is_not_reused() {
     play_idle(|world, leader, [follower, last]| {
         let reason = world.rejection(last, remove(follower, false));
         assert!(
-            reason.contains("repeat the command with --force"),
+            reason.contains("or run `raftlookupd cluster remove")
+                && reason.ends_with("with --force"),
             "{reason}"
         );
         for (host, force) in [(follower, true), (leader, false)] {
