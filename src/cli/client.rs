@@ -53,7 +53,7 @@ use response::{
     EndpointResponse, Freshness, classify_request_error, decode_change, decode_json, interpret,
     interpret_error, unknown_if_lost,
 };
-pub(super) use routes::WithJson;
+pub(super) use routes::{HealthResponse, WithJson};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -8,10 +8,10 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::address::Address;
-use super::{ClusterClient, STATUS_TIMEOUT};
+use super::{ClusterClient, ENDPOINT_CHECK_TIMEOUT, STATUS_TIMEOUT};
 use crate::api::{
-    ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Explained,
-    History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName, PinnedNames,
+    ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, ErrorMessage,
+    Explained, History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName, PinnedNames,
     RegisteredNsqd, Topics,
 };
 use crate::error::{CliError, FailureKind};
@@ -40,6 +40,15 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
         let body = T::deserialize(&json).map_err(D::Error::custom)?;
         Ok(WithJson { body, json })
     }
+}
+
+/// A response to `/cluster/health`.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(crate) enum HealthResponse {
+    Report(ClusterHealth),
+    /// For example, the member has not finished its start.
+    Error(ErrorMessage),
 }
 
 /// The cluster.
@@ -72,6 +81,18 @@ impl ClusterClient {
 
     pub(crate) async fn health_of(&self, endpoint: &Address) -> Result<ClusterHealth> {
         self.get_from(endpoint, HEALTH_PATH, &[]).await
+    }
+
+    /// What each endpoint says about its health, if there are several endpoints.
+    pub(crate) async fn health_of_each(&self) -> BTreeMap<String, HealthResponse> {
+        self.get_from_each_within(
+            None,
+            HEALTH_PATH,
+            &[],
+            ENDPOINT_CHECK_TIMEOUT,
+            Duration::MAX,
+        )
+        .await
     }
 
     pub(crate) async fn members(&self) -> Result<WithJson<Members>> {

@@ -152,3 +152,73 @@ fn a_change_that_a_proxy_may_have_passed_on_is_not_repeated() {
         .expect_stderr(1, "502");
     assert_eq!(requests.try_iter().count(), 1);
 }
+
+/// Starts an endpoint of the member `name`, with this response to /cluster/health.
+fn serve_health(name: &str, health: Value) -> u16 {
+    let mut status = STATUS.clone();
+    status["name"] = json!(name);
+    status["id"] = json!(name.as_bytes()[0]);
+    let members = json!({"leader": 1, "feature_level": 3, "members": [member(1, "a", "voter")]});
+    serve(move |request, _| match request {
+        "GET /cluster/members" => members.to_string(),
+        "GET /cluster/status" => status.to_string(),
+        "GET /cluster/health" => health.to_string(),
+        _ => "{}".into(),
+    })
+}
+
+/// A response to /cluster/health with these alarms: each a member, a type and a summary.
+fn health_with(alarms: &[[&str; 3]]) -> Value {
+    let complaints = Vec::from_iter(alarms.iter().map(|[_, _, summary]| summary));
+    let alarms = alarms
+        .iter()
+        .map(|[member, kind, summary]| json!({"member": member, "type": kind, "summary": summary}));
+    json!({
+        "healthy": complaints.is_empty(), "quorum": true, "leader": 1, "complaints": complaints,
+        "alarms": Vec::from_iter(alarms), "members": [],
+    })
+}
+
+#[test]
+fn status_adds_what_members_say_about_themselves_only_if_the_cluster_is_unhealthy() {
+    let known = ["c", "no_space", "c has 2 MiB free"];
+    let own = [
+        ["c", "no_space", "c has 1 MiB free"],
+        ["c", "rolled_back", "c was restored"],
+        ["d", "forked", "hearsay about d"],
+    ];
+    let waiting = serve_health("b", json!({"message": "LOADING", "reason": "b waits"}));
+    let cut_off = serve_health("c", health_with(&own));
+    let status = |alarms| {
+        let ports = [serve_health("a", health_with(alarms)), waiting, cut_off];
+        let output = run_cluster_command(&ports, &["status", "--output=json"]);
+        let report: Value = serde_json::from_str(&output.stdout).unwrap();
+        let mut complaints: Vec<String> =
+            serde_json::from_value(report["complaints"].clone()).unwrap();
+        complaints.sort();
+        (output, complaints)
+    };
+    let alarms = [known];
+    let (output, complaints) = status(&alarms);
+    output.expect_code(1);
+    let waits = format!("http://127.0.0.1:{waiting}: b waits");
+    assert_eq!(complaints, ["c has 2 MiB free", "c was restored", &waits]);
+    status(&[]).0.expect_code(0);
+}
+
+#[test]
+fn status_without_a_quorum_adds_who_refuses_the_other_members() {
+    let ports = [("a", "x refuses a"), ("b", "a refuses b")].map(|(name, refusal)| {
+        let mut health = health_with(&[]);
+        health["quorum"] = json!(false);
+        health["complaints"] = json!([refusal]);
+        health["problems"] = json!([{
+            "type": "no_quorum", "symptom": "no quorum", "silent": [], "refusals": [refusal], "connection_errors": [],
+        }]);
+        serve_health(name, health)
+    });
+    let output = run_cluster_command(&ports, &["status", "--output=json"]).expect_code(4);
+    let report = output.json();
+    let added = &report["complaints"].as_array().unwrap()[1..];
+    assert_eq!(added, ["according to b: a refuses b"]);
+}

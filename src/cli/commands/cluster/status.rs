@@ -1,6 +1,6 @@
 //! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlookupd_raft::health::Problem;
@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 
 use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members, NsqdGroup, StrandedNsqds};
 use crate::cli::client::views::CombinedView;
-use crate::cli::client::{ClusterClient, MIXED_CLUSTERS_ADVICE, WithJson};
+use crate::cli::client::{ClusterClient, HealthResponse, MIXED_CLUSTERS_ADVICE, WithJson};
 use crate::cli::fleet::hints::describe_gaps;
 use crate::cli::output::{
     OutputFormat, format_registry_size, join_some, pluralize, print_note, print_result,
 };
-use crate::error::{CliError, FailureKind};
+use crate::error::{CliError, FailureKind, code};
 use crate::text::durations::format_duration;
 use crate::text::escape::escape;
 
@@ -36,7 +36,11 @@ pub(super) async fn status(client: &ClusterClient, output: OutputFormat) -> Resu
     if report.health.quorum {
         report.gaps = client.gaps(None).await.ok();
     }
-    let problems = report.problems();
+    let mut problems = report.problems();
+    // In a healthy cluster, an endpoint that waits is no member, and must not change the exit status.
+    if !problems.is_empty() {
+        problems.extend(report.own_explanations(client.health_of_each().await));
+    }
     print_result(
         output,
         &report.to_json(&problems),
@@ -123,6 +127,46 @@ impl Report {
             }
         }
         problems
+    }
+
+    /// What members say about themselves, but could not tell the reporting member: why they wait at their start, their
+    /// alarms, and who refuses them. The reporting member may be an old copy, which knows none of that.
+    fn own_explanations(&self, responses: BTreeMap<String, HealthResponse>) -> Vec<String> {
+        let mut explanations = Vec::new();
+        let alarms = self.health.alarms.iter();
+        let mut shown = BTreeSet::from_iter(alarms.map(|it| (it.member.clone(), it.kind.clone())));
+        for (endpoint, response) in responses {
+            match response {
+                HealthResponse::Error(error) if error.message == code::LOADING => {
+                    explanations.extend(error.reason.map(|why| format!("{endpoint}: {why}")));
+                }
+                HealthResponse::Error(_) => {}
+                HealthResponse::Report(health) => {
+                    let status = self.statuses.get(&endpoint);
+                    let Some(status) = status.filter(|it| it.cluster_id == self.status.cluster_id)
+                    else {
+                        continue;
+                    };
+                    for problem in health.typed_problems() {
+                        if let Problem::NoQuorum(lost) = problem
+                            && !self.health.quorum
+                            && status.id != self.status.id
+                        {
+                            let name = &status.name;
+                            let refusals = lost.refusals.iter();
+                            explanations
+                                .extend(refusals.map(|it| format!("according to {name}: {it}")));
+                        }
+                    }
+                    for alarm in health.alarms {
+                        if alarm.member == status.name && shown.insert((alarm.member, alarm.kind)) {
+                            explanations.push(alarm.summary);
+                        }
+                    }
+                }
+            }
+        }
+        explanations
     }
 
     fn warnings(&self) -> Vec<&String> {
