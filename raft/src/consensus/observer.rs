@@ -1,5 +1,5 @@
 //! Shows a simulation each step that a member takes, so that it can check Raft's invariants across all members, and aim
-//! faults at these steps. The program sets no observer.
+//! faults at these steps. It can also slow down the state machine. The program sets no observer, and no delay.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use crate::types::{Entry, LeaderId, LogId, Vote};
 
 static OBSERVER: OnceLock<fn(Observation<'_>)> = OnceLock::new();
+static APPLY_DELAY: OnceLock<fn() -> Option<Duration>> = OnceLock::new();
 
 /// One step of a member.
 #[derive(Debug, Clone, Copy)]
@@ -83,6 +84,19 @@ pub enum Observation<'a> {
 /// From now on, calls `observer` for each step of each member in this process. Only the first call has an effect.
 pub fn observe(observer: fn(Observation<'_>)) {
     OBSERVER.get_or_init(|| observer);
+}
+
+/// From now on, asks `delay` how long each member in this process takes before it applies committed entries. In virtual
+/// time, applying would otherwise be instant. Only the first call has an effect.
+pub fn delay_applying(delay: fn() -> Option<Duration>) {
+    APPLY_DELAY.get_or_init(|| delay);
+}
+
+/// Waits for as long as a simulation has asked with [`delay_applying`].
+pub(crate) async fn wait_before_applying() {
+    if let Some(delay) = APPLY_DELAY.get().and_then(|delay| delay()) {
+        tokio::time::sleep(delay).await;
+    }
 }
 
 /// Reports a step. Without an observer, `observation` is not called.

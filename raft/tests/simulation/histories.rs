@@ -262,6 +262,7 @@ pub fn random_settings(voters: usize) -> Settings {
             choose(&[1, 3, 10])
         },
         max_sync_time: choose(&[0, 3, 15]),
+        apply_delay: one_in(3).then_some(Duration::from_millis(20)),
         ..Settings::with_voters(voters)
     }
 }

@@ -16,7 +16,7 @@
 //! | **Consistent starts** | After a start, the log is durable and continues the registry, and the membership is the last one in that log. |
 //! | **Node identity** | A node id belongs to one data path, and a member starts under it only after its admission is committed. |
 //! | **Confirmed reads** | After a round has begun, a quorum of the leader's newest membership has confirmed the leader, each under its stored vote. The read index, and each read, covers what any member had applied before. |
-//! | **Exclusive leases** | While a lease covers reads, no member has applied a later entry, and no later leader has been elected. |
+//! | **Exclusive leases** | While a lease covers reads, no member has applied a later entry, no later leader has been elected, and a quorum of its round still holds its votes. |
 //! | **True results** | A membership request that has succeeded is committed, and a transfer has made the named member lead. A request that was refused never takes effect. |
 //!
 //! [`entries`](super::entries) decides what is committed, [`reads`](super::reads) checks reads and leases, and
@@ -96,6 +96,7 @@ impl Invariants {
             Observation::VoteStored(vote) => {
                 let member = self.members[&host];
                 self.check_vote(host, Member { vote, ..member });
+                self.reads.record_vote(member.id, vote.leader_id);
                 if member.leads_with(vote) {
                     self.reads.record_election(vote.leader_id);
                     self.requests.record_election(vote.leader_id);
@@ -151,10 +152,11 @@ impl Invariants {
                 duration,
                 has_lease,
             } => {
-                self.reads
+                let round = self
+                    .reads
                     .check_round(&self.entries, leader, index, duration);
                 if has_lease {
-                    self.reads.record_lease(host, leader);
+                    self.reads.record_lease(host, round);
                 }
             }
             Observation::SnapshotReceived => {}

@@ -3,12 +3,13 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use raftlookupd_raft::observer::{Observation, observe};
+use raftlookupd_raft::observer::{Observation, delay_applying, observe};
 use raftlookupd_raft::{AffectedMember, Error};
 
 use super::aimed_faults::Aim;
-use super::context::{HostId, running_host};
+use super::context::{HostId, one_in, running_host};
 use super::file_system::FileSystem;
 use super::invariants::{Invariants, Member};
 
@@ -21,6 +22,8 @@ pub struct Observer {
     pub invariants: Invariants,
     pub aim: Aim,
     has_forked: bool,
+    /// How long a member takes to apply some of its entries.
+    apply_delay: Option<Duration>,
     /// The hosts that were restored from a copy in which their member is the only voter.
     pub only_voters: BTreeMap<HostId, OnlyVoter>,
 }
@@ -51,8 +54,12 @@ impl OnlyVoter {
 }
 
 /// Begins to observe a new cluster, whose hosts have these file systems.
-pub fn reset(file_systems: Vec<FileSystem>) {
-    OBSERVER.take();
+pub fn reset(file_systems: Vec<FileSystem>, apply_delay: Option<Duration>) {
+    OBSERVER.set(Observer {
+        apply_delay,
+        ..Observer::default()
+    });
+    delay_applying(|| with(|observer| observer.apply_delay).filter(|_| one_in(7)));
     with(|observer| observer.invariants.entries.file_systems = file_systems);
     observe(|observation| with(|observer| observer.on_step(observation)));
 }

@@ -22,14 +22,22 @@ pub struct Reads {
     /// Each index that was the highest that any member had applied, with the time from which it was.
     highest_applied: Vec<(Time, u64)>,
     latest_leader: Option<LeaderId>,
-    /// The leader that has last granted a lease to each host's member.
-    lease_grantors: BTreeMap<HostId, LeaderId>,
+    /// The round that has last granted a lease to each host's member.
+    leases: BTreeMap<HostId, Round>,
+}
+
+/// A round that a quorum has confirmed.
+pub struct Round {
+    leader: LeaderId,
+    voter_sets: Vec<BTreeSet<MemberId>>,
+    /// The members that have confirmed the leader, and have not voted for another one since.
+    holders: BTreeSet<MemberId>,
 }
 
 impl Reads {
     pub fn record_start(&mut self, host: HostId, applied: Option<LogId>) {
         self.applied.insert(host, applied.map_or(0, |id| id.index));
-        self.lease_grantors.remove(&host);
+        self.leases.remove(&host);
     }
 
     pub fn record_applied(&mut self, host: HostId, index: u64) {
@@ -54,8 +62,16 @@ impl Reads {
         }
     }
 
-    pub fn record_lease(&mut self, host: HostId, leader: LeaderId) {
-        self.lease_grantors.insert(host, leader);
+    pub fn record_lease(&mut self, host: HostId, round: Round) {
+        self.leases.insert(host, round);
+    }
+
+    pub fn record_vote(&mut self, member: MemberId, candidate: LeaderId) {
+        for round in self.leases.values_mut() {
+            if round.leader != candidate {
+                round.holders.remove(&member);
+            }
+        }
     }
 
     pub fn highest_applied(&self) -> u64 {
@@ -75,7 +91,13 @@ impl Reads {
     }
 
     /// Checks a round that has just ended.
-    pub fn check_round(&self, entries: &Entries, leader: LeaderId, index: u64, duration: Duration) {
+    pub fn check_round(
+        &self,
+        entries: &Entries,
+        leader: LeaderId,
+        index: u64,
+        duration: Duration,
+    ) -> Round {
         let began_at = now() - duration.as_millis() as Time;
         let confirmations = self.confirmed_at[&leader].iter();
         let confirmed: BTreeSet<MemberId> = confirmations
@@ -84,19 +106,25 @@ impl Reads {
         // The leader has counted the confirmations at some moment of the round.
         let memberships = self.memberships.get(&leader).map_or(&[][..], Vec::as_slice);
         let first = memberships.iter().rposition(|(since, _)| *since < began_at);
-        let is_quorum = memberships[first.unwrap_or(0)..].iter().any(|(_, entry)| {
-            let mut sets = entries.memberships[entry].get_joint_config().iter();
-            sets.all(|voters| has_majority(voters, &confirmed))
-        });
-        assert!(
-            is_quorum && confirmed.contains(&leader.node_id),
-            "confirmed reads: only {confirmed:?} have confirmed {leader} since the round began"
-        );
+        let mut candidates = memberships[first.unwrap_or(0)..]
+            .iter()
+            .map(|(_, entry)| entries.memberships[entry].get_joint_config());
+        let voter_sets = candidates.rfind(|sets| is_quorum(sets, &confirmed));
+        let Some(voter_sets) = voter_sets.filter(|_| confirmed.contains(&leader.node_id)) else {
+            panic!(
+                "confirmed reads: only {confirmed:?} have confirmed {leader} since the round began"
+            );
+        };
         if let Some((_, applied)) = self.highest_applied.iter().rfind(|(at, _)| *at < began_at) {
             assert!(
                 index >= *applied,
                 "confirmed reads: the read index is {index}, but {applied} was applied before the round"
             );
+        }
+        Round {
+            leader,
+            voter_sets: voter_sets.clone(),
+            holders: confirmed,
         }
     }
 
@@ -116,10 +144,25 @@ impl Reads {
             applied >= highest,
             "exclusive leases: a lease covers reads of {applied}, but {highest} is applied"
         );
-        let (grantor, latest) = (self.lease_grantors.get(&host).copied(), self.latest_leader);
+        let Round {
+            leader,
+            voter_sets,
+            holders,
+        } = &self.leases[&host];
+        let latest = self.latest_leader;
         assert!(
-            grantor == latest,
-            "exclusive leases: a lease of {grantor:?} covers reads, but {latest:?} has been elected"
+            Some(*leader) == latest,
+            "exclusive leases: a lease of {leader} covers reads, but {latest:?} has been elected"
+        );
+        assert!(
+            is_quorum(voter_sets, holders),
+            "exclusive leases: a lease covers reads, but only {holders:?} still hold their votes"
         );
     }
+}
+
+fn is_quorum(voter_sets: &[BTreeSet<MemberId>], members: &BTreeSet<MemberId>) -> bool {
+    voter_sets
+        .iter()
+        .all(|voters| has_majority(voters, members))
 }

@@ -47,6 +47,8 @@ pub struct Settings {
     pub max_delay: Time,
     /// The longest sync of a healthy disk.
     pub max_sync_time: Time,
+    /// How long a member takes to apply some of its entries.
+    pub apply_delay: Option<Duration>,
     /// Whether opening a connection costs the round trips of a cluster secret and TLS.
     pub is_secure: bool,
     /// `--heartbeat-interval`, and the bounds of `--election-timeout`.
@@ -64,6 +66,7 @@ impl Settings {
             snapshot_count: 5_000,
             max_delay: 1,
             max_sync_time: 0,
+            apply_delay: None,
             is_secure: false,
             heartbeat_interval: 100,
             election_timeout: [250, 400],
@@ -196,6 +199,7 @@ impl World {
                 .iter()
                 .map(|host| host.file_system.clone())
                 .collect(),
+            settings.apply_delay,
         );
         (0..settings.voters).for_each(|host| world.start(host));
         world
