@@ -62,7 +62,8 @@ impl Fault {
 }
 
 /// The only fault that lets a request take effect without its response, and lets the retry through at once. It is not
-/// among the [`FAULTS`], which a majority must overcome in time: a leader can keep its office through it (`docs/limits.md`).
+/// among the [`FAULTS`], which a majority must overcome in time at any member: a leader can keep its office through it
+/// (`docs/limits.md`).
 const RESETS: Fault = Fault::Links(LinkFault::ResetPercent(30));
 
 pub const FAULTS: [Fault; 16] = [
@@ -598,13 +599,15 @@ impl World {
             self.repair(host);
             self.start_if_replaced(host);
         }
+        let keeps_leader = self
+            .leader()
+            .is_some_and(|(leader, _)| majority.contains(&leader));
         for host in members.into_iter().filter(|host| !majority.contains(host)) {
             self.hosts[host].repair_at = None;
             // Behind one-way links, a member is of no use but can still disturb the majority.
-            self.inject(
-                host,
-                choose(&[Fault::Links(LinkFault::Block), choose(&FAULTS)]),
-            );
+            let mut faults = vec![Fault::Links(LinkFault::Block), choose(&FAULTS)];
+            faults.extend(keeps_leader.then_some(RESETS));
+            self.inject(host, choose(&faults));
         }
         self.require_writes(&majority, RECOVERY_TIMEOUT);
     }
@@ -644,7 +647,8 @@ impl World {
     /// Breaks a host of a healthy cluster, and checks what the members report about that.
     fn check_health(&mut self) {
         self.require_recovery(HEALTH_DELAY);
-        self.inject(self.choose_victim(), choose(&FAULTS));
+        let fault = if one_in(8) { RESETS } else { choose(&FAULTS) };
+        self.inject(self.choose_victim(), fault);
         self.run_for(HEALTH_DELAY);
         self.require_true_health();
     }

@@ -79,7 +79,10 @@ impl Requests {
                 );
                 if let MembershipChange::TransferLeader { to } = &request.change {
                     let has_led = self.leaders.iter().any(|leader| {
-                        Some(*leader) >= request.first_leader && leader.node_id == member.id
+                        // Only a member that is named may have been the leader already.
+                        let is_new = Some(*leader) > request.first_leader
+                            || to.is_some() && Some(*leader) == request.first_leader;
+                        is_new && leader.node_id == member.id
                     });
                     assert!(
                         has_led && to.as_ref().is_none_or(|to| *to == member.name),
