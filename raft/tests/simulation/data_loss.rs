@@ -1,41 +1,46 @@
 //! Wipes data paths, and restores them from copies of any earlier time, while other faults strike.
 //!
-//! The cluster is healthy before and after, so only one data path is lost at a time, and every peer has met the member
-//! since the copy was taken. Otherwise, acknowledged writes could be lost through no fault of the members.
+//! The cluster is healthy before and after, so only one data path is lost at a time. A member that has not met the restored
+//! one since the copy runs only once the restored member has been told what it lacks. Otherwise, acknowledged writes could
+//! be lost through no fault of the members.
 
-use raftlookupd_raft::health::Alarm;
-use raftlookupd_raft::storage::event::Event;
-use raftlookupd_raft::{MemberStatus, NodeHandle};
+use std::collections::BTreeMap;
+
 use raftlookupd_storage::registry::values::MemberId;
 
-use super::context::{HostId, SECOND, between, choose, name, one_in, shuffled};
+use super::context::{HostId, SECOND, between, choose, one_in, shuffled};
 use super::histories::{FAULTS, Fault, Step};
-use super::network::HOSTS;
 use super::observer::{self, OnlyVoter};
 use super::operator::REMOVED_ERROR;
 use super::properties::HEALTH_DELAY;
 use super::world::{CLIENT_TIMEOUT, World};
 
 /// The member in a copy of a data path.
-#[derive(Clone, Copy)]
 pub struct DataCopy {
     id: MemberId,
     is_only_voter: bool,
+    /// The `--initial-cluster` of its machine at that time.
+    pub list: Option<BTreeMap<String, String>>,
 }
 
 impl World {
-    /// Stops a voter of a healthy cluster to copy its data path, unless it has a copy already.
+    /// Copies the data path of a voter of a healthy cluster, unless it has a copy already.
     pub fn keep_copy(&mut self, host: HostId) {
         self.require_recovery(HEALTH_DELAY);
-        if self.hosts[host].copy.is_some() || !self.voters.contains(&host) {
-            return;
+        if self.hosts[host].copy.is_none() && self.voters.contains(&host) {
+            self.stop_and_copy(host);
         }
+    }
+
+    /// Stops a voter to copy its data path, and starts it again.
+    pub fn stop_and_copy(&mut self, host: HostId) {
         self.crash(host);
         self.take_copy(host);
         let member = observer::with(|observer| observer.invariants.members[&host]);
         self.hosts[host].copy = Some(DataCopy {
             id: member.id,
             is_only_voter: self.voters.len() == 1,
+            list: self.hosts[host].list.clone(),
         });
         self.repair(host);
         self.run_for(between(SECOND..=3 * SECOND));
@@ -51,7 +56,7 @@ impl World {
         let host = host.unwrap_or_else(|| self.choose_victim());
         if is_restored {
             self.keep_copy(host);
-            self.require_recovery(HEALTH_DELAY);
+            self.outdate_copy(host);
         }
         let id = self.status_of(host).id;
         for _ in 0..between(0..=2) {
@@ -61,12 +66,15 @@ impl World {
         if !is_needed {
             self.break_neighbour(host);
         }
-        let copy = self.hosts[host].copy.take_if(|_| is_restored);
-        if let Some(copy) = copy {
-            self.restore_copy(host, copy, id);
+        let may_need_help = if is_restored {
+            self.restore_copy(host, id, one_in(2))
         } else {
+            if !is_needed && one_in(2) {
+                self.restart_others(host);
+            }
             self.wipe(host);
-        }
+            false
+        };
         if is_needed {
             // A restored member first waits for a leader, and only then offers its vote.
             self.run_for(between(2 * SECOND..=8 * SECOND));
@@ -77,12 +85,81 @@ impl World {
         for _ in 0..between(0..=1) {
             self.take_step(Step::Break(choose(faults)), faults);
         }
-        if let Some(copy) = copy.filter(|copy| copy.is_only_voter || copy.id != id) {
-            self.help_restored_member(host, copy.id != id);
+        if may_need_help {
+            self.help_restored_member(host);
         }
+        self.end_restore(host);
+    }
+
+    /// Restores a voter after the other machines have moved or were replaced. Some members have been down since before the
+    /// copy. They return once the restored member has been told, and would be a quorum with it.
+    pub fn restore_after_changes_of_machines(&mut self) {
+        let mut present = shuffled(self.voters.clone());
+        let absent = present.split_off(present.len() / 2 + 1);
+        let host = present.pop().unwrap();
+        absent.iter().for_each(|other| self.crash(*other));
+        self.stop_and_copy(host);
+        self.run_until(|world| world.leader().is_some());
+        let mut has_spare_voter = false;
+        for other in &absent {
+            has_spare_voter |= one_in(2) && self.replace_and_wait(*other);
+        }
+        for other in present.iter().copied() {
+            let is_replaced = has_spare_voter && one_in(2) && self.replace_and_wait(other);
+            if !is_replaced && !one_in(8) {
+                self.move_and_wait(other);
+            }
+        }
+        // Members store what their peers have acknowledged every two seconds.
+        self.run_for(3 * SECOND);
+        self.restore_copy(host, self.status_of(host).id, !one_in(8));
+        self.run_until_told(host);
+        for other in absent {
+            self.repair(other);
+            self.start_if_replaced(other);
+        }
+        if one_in(3) {
+            present.iter().for_each(|it| self.start_if_replaced(*it));
+        }
+        self.help_restored_member(host);
+        self.end_restore(host);
+    }
+
+    /// Waits until the cluster is healthy again. If the member has kept its data, it lacks nothing then.
+    pub fn end_restore(&mut self, host: HostId) {
         self.require_recovery(HEALTH_DELAY);
-        // If the member has kept its data, it lacks nothing now.
         self.hosts[host].is_restored = false;
+        self.hosts[host].has_old_list = false;
+    }
+
+    /// May change the machines of a healthy cluster, or give this host's member another id than its copy has.
+    fn outdate_copy(&mut self, host: HostId) {
+        self.require_recovery(HEALTH_DELAY);
+        let aimed = self.disarm();
+        for other in shuffled(self.voters.clone()) {
+            if other != host && one_in(4) {
+                if one_in(2) || !self.replace_and_wait(other) {
+                    self.move_and_wait(other);
+                }
+                self.require_recovery(HEALTH_DELAY);
+            }
+        }
+        if one_in(3) {
+            self.wipe(host);
+            self.require_recovery(HEALTH_DELAY);
+            // Members forget a removed peer within two seconds.
+            self.run_for(3 * SECOND);
+        }
+        self.arm(aimed);
+    }
+
+    /// The machines of a site start together, and take different times to load.
+    fn restart_others(&mut self, host: HostId) {
+        for other in self.voters.clone().into_iter().filter(|it| *it != host) {
+            self.crash(other);
+            self.repair(other);
+            self.slow_disk(other, between(0..=200));
+        }
     }
 
     /// Commits a write without the spare voters, and then breaks the leader, so that the next election depends on what this
@@ -116,8 +193,9 @@ impl World {
         self.break_for_a_while(neighbour.unwrap(), choose(&[Fault::Crash, Fault::Pause]));
     }
 
-    /// `id` is the node id that the host has had last.
-    fn restore_copy(&mut self, host: HostId, copy: DataCopy, id: MemberId) {
+    /// `id` is the node id that the host has had last. Returns whether the member may be unable to rejoin by itself.
+    pub fn restore_copy(&mut self, host: HostId, id: MemberId, has_its_list: bool) -> bool {
+        let copy = self.hosts[host].copy.take().unwrap();
         if copy.id != id {
             self.hosts[host].expected_error = Some(REMOVED_ERROR);
         }
@@ -128,61 +206,7 @@ impl World {
                 self.cut_off(host);
             }
         }
-        self.restore(host);
-    }
-
-    /// Empties the data path of a restored member that cannot rejoin by itself: one that was replaced since its copy, an
-    /// only voter that would need a snapshot, or one that has elected itself. The last must stop answering as current once the
-    /// others call it.
-    fn help_restored_member(&mut self, host: HostId, is_replaced: bool) {
-        let aimed = self.disarm();
-        (0..HOSTS).for_each(|other| self.repair(other));
-        self.run_for(HEALTH_DELAY);
-        let only_voter = observer::with(|observer| observer.only_voters.get(&host).copied());
-        let is_alone = only_voter == Some(OnlyVoter::Alone);
-        let process = self.hosts[host].process.as_ref();
-        if let Some(process) = process.filter(|_| is_alone) {
-            let is_rollback = |alarm: &Alarm| alarm.kind() == "rolled_back";
-            let has_alarm = process.inspect(|node| node.alarms().iter().any(is_rollback));
-            let serves = process.spawn(|node: NodeHandle| async move {
-                let write = Event::CreateTopic {
-                    topic: "second".into(),
-                };
-                node.barrier(CLIENT_TIMEOUT).await.is_ok()
-                    || node.write(write, None, CLIENT_TIMEOUT).await.is_ok()
-            });
-            assert!(
-                has_alarm == Some(true) && self.wait_for(serves) == Some(false),
-                "{} leads a second cluster, although the others call it",
-                name(host)
-            );
-        }
-        if is_alone || is_replaced || self.is_outdated_beyond_the_log(host) {
-            self.stop(host);
-            self.hosts[host].expected_error = None;
-            self.wipe(host);
-        }
-        observer::with(|observer| observer.only_voters.remove(&host));
-        self.arm(aimed);
-    }
-
-    /// Whether a restored only voter asks for the operator, knows no current member that could confirm a quorum, and lacks
-    /// entries that the leader has purged. It accepts no snapshot, because it may have the only copy of some writes.
-    fn is_outdated_beyond_the_log(&self, host: HostId) -> bool {
-        let Some((_, leader)) = self.leader() else {
-            return false;
-        };
-        let is_current_peer = |known: &MemberStatus| {
-            known.name != self.name(host)
-                && leader.members.iter().any(|member| member.id == known.id)
-        };
-        let asks = |alarm: &Alarm| matches!(alarm, Alarm::OnlyVoterRolledBack { .. });
-        let is_stuck = |node: &NodeHandle| {
-            let status = node.status();
-            node.alarms().iter().any(asks)
-                && !status.members.iter().any(is_current_peer)
-                && status.last_log_index < leader.purged_index
-        };
-        self.inspect(host, is_stuck) == Some(true)
+        self.restore_with_list(host, copy.list.filter(|_| has_its_list));
+        copy.is_only_voter || copy.id != id || self.hosts[host].has_old_list
     }
 }

@@ -1,5 +1,6 @@
 //! Breaks and repairs hosts, their links and their data paths.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
@@ -157,7 +158,7 @@ impl World {
         self.stop(host);
         tracing::info!("wipe {}", name(host));
         fs::remove_dir_all(self.data_path(host)).unwrap();
-        self.start_on_new_disk(host);
+        self.start_on_new_disk(host, None);
     }
 
     /// Copies the data path of a member that is down.
@@ -174,21 +175,35 @@ impl World {
         }
     }
 
-    /// Puts the copy of a data path back, and starts its member.
+    /// Puts the copy of a data path back, and starts its member with the current list.
     pub fn restore(&mut self, host: HostId) {
+        self.restore_with_list(host, None);
+    }
+
+    /// A virtual machine returns with the `--initial-cluster` that it had at the time of the copy.
+    pub fn restore_with_list(&mut self, host: HostId, list: Option<BTreeMap<String, String>>) {
         self.stop(host);
-        tracing::info!("restore {} from its copy", name(host));
+        tracing::info!("restore {} from its copy, with {list:?}", name(host));
         fs::remove_dir_all(self.data_path(host)).unwrap();
         fs::rename(self.copy_path(host), self.data_path(host)).unwrap();
         self.hosts[host].is_restored = true;
-        self.start_on_new_disk(host);
+        self.start_on_new_disk(host, list);
     }
 
-    fn start_on_new_disk(&mut self, host: HostId) {
+    fn start_on_new_disk(&mut self, host: HostId, list: Option<BTreeMap<String, String>>) {
         self.hosts[host].file_system.replace_disk();
         self.hosts[host].is_replaced = false;
-        self.hosts[host].list = None;
+        let list = list.filter(|list| *list != self.current_list(host));
+        self.hosts[host].has_old_list = list.is_some();
+        self.hosts[host].list = list;
         observer::with(|observer| observer.invariants.members.remove(&host));
+        self.start(host);
+    }
+
+    /// Restarts a member with the current `--initial-cluster`.
+    pub fn correct_list(&mut self, host: HostId) {
+        self.stop(host);
+        (self.hosts[host].list, self.hosts[host].has_old_list) = (None, false);
         self.start(host);
     }
 

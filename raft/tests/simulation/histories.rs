@@ -111,6 +111,9 @@ pub fn play_random_history() -> World {
     if one_in(8) {
         return play_operator_request();
     }
+    if one_in(16) {
+        return play_old_copy();
+    }
     if one_in(7) {
         return play_growth();
     }
@@ -195,6 +198,14 @@ pub fn play_growth() -> World {
         ];
         world.take_step(choose(&steps), &faults);
     }
+    world.require_final_health();
+    world
+}
+
+/// Plays a history in which a member is put back to a copy that knows few of the current machines, or none.
+pub fn play_old_copy() -> World {
+    let mut world = random_cluster(choose(&[3, 3, 5]));
+    world.restore_after_changes_of_machines();
     world.require_final_health();
     world
 }

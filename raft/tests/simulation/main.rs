@@ -10,7 +10,7 @@
 //! |---|---|
 //! | [`histories`], [`lives`], [`scripts`] | short and long random histories, and those that chance rarely finds |
 //! | [`invariants`] | what must hold after each step of Raft; it relies on [`observer`], [`entries`], [`reads`] and [`results`] |
-//! | [`properties`], [`clients`], [`requests`], [`regions`], [`repairs`], [`timing`] | what must hold in every history |
+//! | [`properties`], [`clients`], [`requests`], [`old_copies`], [`regions`], [`repairs`], [`timing`] | what must hold in every history |
 //! | [`world`], [`faults`], [`aimed_faults`], [`data_loss`], [`operator`] | the cluster, and what can be done to it |
 //! | [`process`], [`network`], [`tls`], [`disk`], [`file_system`], [`context`] | the virtual machinery |
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
@@ -32,6 +32,7 @@ mod invariants;
 mod lives;
 mod network;
 mod observer;
+mod old_copies;
 mod operator;
 mod process;
 mod properties;
@@ -91,6 +92,12 @@ fn all_properties_hold_with_aimed_faults() {
 #[ignore = "run by tests/run long"]
 fn all_properties_hold_while_a_cluster_grows_and_shrinks() {
     check(seeds(6), histories::play_growth);
+}
+
+#[test]
+#[ignore = "run by tests/run long"]
+fn all_properties_hold_with_a_copy_from_before_a_change_of_machines() {
+    check(seeds(6), histories::play_old_copy);
 }
 
 #[test]

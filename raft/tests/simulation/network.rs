@@ -1,6 +1,7 @@
 //! Simulates TCP between the hosts. Bytes arrive in order or not at all, and what a broken link holds back arrives once
 //! the link is repaired. If its sender has given up meanwhile, it may arrive after what was sent on a newer connection.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -38,13 +39,28 @@ const MAX_RETRANSMISSION_DELAY: Time = 2_000;
 /// A longer write does not fit through a link that drops large packets.
 const MAX_SMALL_PACKET_BYTES: usize = 1_200;
 
+thread_local! {
+    /// How often each host has moved. Thread-local, so that an address needs no reference to the network.
+    static MOVES: RefCell<[u8; HOSTS]> = const { RefCell::new([0; HOSTS]) };
+}
+
+/// The present address of a host. Until the host moves, any other IP address with its port leads there too.
 pub fn address(host: HostId) -> SocketAddr {
     let ip = if host == LOCALHOST {
         [127, 0, 0, 1]
     } else {
-        [192, 0, 2, 1]
+        [192, 0, 2, 1 + moves(host)]
     };
     SocketAddr::from((ip, FIRST_PORT + host as u16))
+}
+
+/// Gives a host another address. Its earlier ones refuse connections.
+pub fn change_address(host: HostId) {
+    MOVES.with_borrow_mut(|moves| moves[host] += 1);
+}
+
+fn moves(host: HostId) -> u8 {
+    MOVES.with_borrow(|moves| moves[host])
 }
 
 /// The faults of the link from one host to another.
@@ -105,6 +121,7 @@ struct Pipe {
 
 impl Network {
     pub fn new(max_delay: Time) -> Network {
+        MOVES.take();
         let network = Network::default();
         network.0.lock().max_delay = max_delay;
         network
@@ -168,8 +185,11 @@ impl Network {
 
     pub fn dialer(&self, from: HostId) -> Arc<Dialer> {
         let network = self.clone();
-        Arc::new(move |address, mss| {
-            let to = HostId::from(address.port() - FIRST_PORT);
+        Arc::new(move |dialled, mss| {
+            let to = HostId::from(dialled.port() - FIRST_PORT);
+            if to != LOCALHOST && moves(to) > 0 && dialled != address(to) {
+                return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
+            }
             let to = if to == LOCALHOST { from } else { to };
             Box::pin(network.clone().connect(from, to, mss))
         })

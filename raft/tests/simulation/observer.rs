@@ -68,6 +68,11 @@ pub fn with<T>(access: impl FnOnce(&mut Observer) -> T) -> T {
     OBSERVER.with_borrow_mut(access)
 }
 
+/// The state of a host that was restored from a copy in which its member is the only voter.
+pub fn only_voter(host: HostId) -> Option<OnlyVoter> {
+    with(|observer| observer.only_voters.get(&host).copied())
+}
+
 /// Stops checking the invariants, in a script that restores a quorum from old copies. The only other exemption is
 /// for the steps of an [`OnlyVoter`] that has elected itself.
 pub fn allow_fork_of_restored_quorum() {

@@ -9,9 +9,9 @@ use raftlookupd_raft::{
 use tokio::sync::oneshot::Receiver;
 
 use super::context::{HostId, SECOND, Time, name, now};
-use super::network::{HOSTS, address};
+use super::network::{HOSTS, address, change_address};
 use super::observer;
-use super::properties::RECOVERY_TIMEOUT;
+use super::properties::{HEALTH_DELAY, RECOVERY_TIMEOUT};
 use super::world::World;
 
 const CHANGE_TIMEOUT: Time = 5 * SECOND;
@@ -73,6 +73,39 @@ impl World {
             requested_at: now(),
         });
         self.start_new_machine(new, self.name(old));
+    }
+
+    /// Replaces a voter by a machine that has not been used, and waits for the result. The other voters must be a quorum.
+    /// Returns `false` if no machine is left.
+    pub fn replace_and_wait(&mut self, old: HostId) -> bool {
+        let Some(new) = (0..HOSTS).find(|host| !self.hosts[*host].is_in_use()) else {
+            return false;
+        };
+        self.crash(old);
+        self.replace(old, new);
+        self.await_pending_change();
+        assert!(self.voters.contains(&new), "the replacement has not ended");
+        true
+    }
+
+    /// Restarts a voter at another address, and waits until the leader has recorded that.
+    pub fn move_and_wait(&mut self, host: HostId) {
+        tracing::info!("move {}", name(host));
+        self.crash(host);
+        change_address(host);
+        // A copy of its old machine would return at the old address, as a clone.
+        if let Some(copy) = &mut self.hosts[host].copy {
+            copy.list = None;
+        }
+        self.correct_list(host);
+        let deadline = now() + HEALTH_DELAY;
+        let is_recorded = |status: Status| {
+            is_listed(&status, host) && status.applied_index == status.last_log_index
+        };
+        while !self.leader().is_some_and(|(_, status)| is_recorded(status)) {
+            assert!(now() < deadline, "the new address is not recorded");
+            self.run_for(100);
+        }
     }
 
     /// Whether this host is about to take the name of a machine that is down.

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::Health;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::context::{HostId, SECOND, Time, name, now, shuffled};
-use super::network::HOSTS;
+use super::network::{HOSTS, address};
+use super::observer;
 use super::world::{CLIENT_TIMEOUT, World};
 
 /// The time in which a healthy majority must begin to accept writes.
@@ -154,7 +156,34 @@ impl World {
     /// `None` if the member is down, paused or starting.
     pub fn health(&mut self, host: HostId) -> Option<Health> {
         self.inspect(host, |_| ())?;
-        self.wait_for(self.request_health(host))
+        let health = self.wait_for(self.request_health(host))?;
+        self.check_advice(&health);
+        Some(health)
+    }
+
+    /// **Only a restored member is taken for one.** A member that abstains has this alarm too.
+    pub fn check_rollback_alarms(&self) {
+        for host in (0..HOSTS).filter(|host| !self.hosts[*host].is_restored) {
+            let alarms = self.inspect(host, NodeHandle::alarms).unwrap_or_default();
+            if let Some(alarm) = alarms.iter().find(|alarm| alarm.kind() == "rolled_back") {
+                observer::check(|_| panic!("{} lacks nothing, but raises {alarm:?}", name(host)));
+            }
+        }
+    }
+
+    /// The same for what a member says about the others.
+    fn check_advice(&self, health: &Health) {
+        for host in (0..HOSTS).filter(|host| !self.hosts[*host].is_restored) {
+            if let Some(refusal) = refusal_at(health, host) {
+                observer::check(|_| {
+                    assert!(
+                        !refusal.contains("has been replaced"),
+                        "{} lacks nothing, but {refusal}",
+                        name(host)
+                    );
+                });
+            }
+        }
     }
 
     pub fn request_health(&self, host: HostId) -> Option<Receiver<Health>> {
@@ -201,4 +230,11 @@ impl World {
             ) = (false, false);
         }
     }
+}
+
+/// Why the process on this host refuses the member that has reported its health.
+pub fn refusal_at(health: &Health, host: HostId) -> Option<&str> {
+    let address = address(host).to_string();
+    let mut members = health.members.iter().filter(|it| it.address == address);
+    members.find_map(|member| member.refusal.as_deref())
 }

@@ -10,6 +10,7 @@ mod guards;
 mod links;
 mod lost_responses;
 mod membership;
+mod old_lists;
 mod one_log;
 mod regions;
 mod safety;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftlookupd_raft::{BootstrapMode, Error, MemberConfig, NodeHandle, Security, Status};
+use raftlookupd_raft::{
+    BootstrapMode, Error, MemberConfig, NodeHandle, Security, StartupStatus, Status,
+};
 use tempfile::TempDir;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
@@ -17,7 +19,7 @@ use super::data_loss::DataCopy;
 use super::disk::Space;
 use super::file_system::FileSystem;
 use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
-use super::observer;
+use super::observer::{self, OnlyVoter};
 use super::operator::{Operator, PendingChange};
 use super::process::Process;
 use super::properties::RECOVERY_TIMEOUT;
@@ -82,6 +84,10 @@ pub struct Host {
     pub file_system: FileSystem,
     /// The `--initial-cluster` of its last start on this disk.
     pub list: Option<BTreeMap<String, String>>,
+    /// Whether that list was restored with the data path, and is no longer right.
+    pub has_old_list: bool,
+    /// What its member's last start has waited for.
+    pub startup: StartupStatus,
     /// A copy of its data path that has not been restored yet.
     pub copy: Option<DataCopy>,
     /// Whether a fault has ended its member, which a repair starts again.
@@ -121,6 +127,8 @@ impl Host {
             member_name: name,
             process: None,
             list: None,
+            has_old_list: false,
+            startup: StartupStatus::default(),
             copy: None,
             is_down: false,
             is_replaced: false,
@@ -214,15 +222,18 @@ impl World {
         self.hosts[host].member_name.clone()
     }
 
-    pub fn start(&mut self, host: HostId) {
-        tracing::info!("start {}", name(host));
-        let kept = self.hosts[host]
-            .list
-            .take()
-            .filter(|_| self.settings.keeps_lists);
+    /// The `--initial-cluster` that an operator would give this host now.
+    pub fn current_list(&self, host: HostId) -> BTreeMap<String, String> {
         let listed = self.voters.iter().copied().chain([host]);
         let listed = listed.map(|host| (self.name(host), address(host).to_string()));
-        let listed = kept.unwrap_or_else(|| listed.collect());
+        listed.collect()
+    }
+
+    pub fn start(&mut self, host: HostId) {
+        tracing::info!("start {}", name(host));
+        let is_kept = self.settings.keeps_lists || self.hosts[host].has_old_list;
+        let kept = self.hosts[host].list.take().filter(|_| is_kept);
+        let listed = kept.unwrap_or_else(|| self.current_list(host));
         self.hosts[host].list = Some(listed.clone());
         let [min_election_timeout, max_election_timeout] =
             self.settings.election_timeout.map(Duration::from_millis);
@@ -257,6 +268,7 @@ impl World {
         if let Some(configure) = &self.hosts[host].configure {
             configure(&mut config);
         }
+        self.hosts[host].startup = config.startup.clone();
         self.restore_power(host);
         observer::with(|observer| observer.invariants.loading.insert(host));
         let (file_system, lease) = (&self.hosts[host].file_system, self.settings.lease_duration);
@@ -316,6 +328,9 @@ impl World {
         if self.settings.read_lease {
             self.check_leases();
         }
+        if now().is_multiple_of(SECOND / 2) {
+            self.check_rollback_alarms();
+        }
     }
 
     /// A lease is wrong whether or not a client reads under it.
@@ -327,9 +342,9 @@ impl World {
         }
     }
 
-    /// Clients avoid a member that was restored to its time as the only voter, because it may answer as current.
+    /// Clients avoid a member that was restored to its time as the only voter, while it may answer as current.
     fn has_clients(&self, host: HostId) -> bool {
-        !observer::with(|observer| observer.only_voters.contains_key(&host))
+        observer::only_voter(host).is_none_or(|state| state == OnlyVoter::Reached)
     }
 
     fn tick_host(&mut self, id: HostId) {
@@ -353,6 +368,22 @@ impl World {
             Some(Error::DataPathOutdated(_)) => {
                 self.stop(id);
                 self.start(id);
+            }
+            // The member has set its data aside, and cannot join with this list.
+            Some(Error::Membership(reason))
+                if host.has_old_list
+                    && !host.is_restored
+                    && reason.contains("--initial-cluster: ") =>
+            {
+                self.correct_list(id);
+            }
+            // With a list that names only itself, the member leaves its data to the operator.
+            Some(Error::Membership(reason))
+                if host.list.as_ref().is_some_and(|list| list.len() == 1)
+                    && host.has_old_list
+                    && reason.contains("recover --set-aside") =>
+            {
+                self.stop(id);
             }
             // The machine that it was to replace has returned first.
             Some(Error::Membership(reason)) if is_replacing && reason.contains("is running at") => {

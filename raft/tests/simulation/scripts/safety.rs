@@ -3,6 +3,7 @@
 use super::play;
 use crate::context::{FOREVER, SECOND};
 use crate::properties::HEALTH_DELAY;
+use crate::world::CLIENT_TIMEOUT;
 
 /// Only the leader's stored watermark shows the rollback, and the missing voter may know a vote that the copy lacks.
 #[test]
@@ -35,5 +36,27 @@ fn a_leader_that_loses_power_during_a_stall_keeps_its_data() {
         world.run_for(2 * SECOND);
         world.require_recovery(HEALTH_DELAY);
         assert_eq!(world.status_of(leader).id, id);
+    });
+}
+
+/// The copy is from the leader's present boot, so only the watermarks show the rollback. The one follower that can tell
+/// has missed the last write, and has restarted.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_leader_that_is_restored_to_its_own_term_is_noticed() {
+    play(|world, leader, [lagging, other]| {
+        // By then, all members have met. Each first contact stores the watermarks too.
+        world.run_for(10 * SECOND);
+        world.take_copy(leader);
+        world.write(leader, CLIENT_TIMEOUT);
+        world.run_for(3 * SECOND);
+        world.crash(lagging);
+        let written = world.wait_for(world.write(leader, CLIENT_TIMEOUT));
+        assert_eq!(written, Some(true));
+        world.crash(other);
+        world.restore(leader);
+        world.repair(lagging);
+        world.run_for(5 * SECOND);
+        world.require_recovery(HEALTH_DELAY);
     });
 }
