@@ -351,10 +351,8 @@ impl Scheduler {
 
     /// What a topic needs now; `None` if that has been done, for example by another member.
     pub(super) fn task(&self, now: Time, key: NsqdKey, topic: &Arc<str>) -> Option<Task> {
-        self.nsqds
-            .get(&key)
-            .filter(|_| !self.is_stopping)?
-            .task(now, topic)
+        let nsqd = self.nsqds.get(&key).filter(|_| !self.is_stopping)?;
+        nsqd.task(now, topic, self.has_room_for_note(nsqd))
     }
 
     /// Returns whether the topic has had the visit that its REGISTER has waited for.
@@ -365,6 +363,11 @@ impl Scheduler {
         task: &Task,
         result: TaskResult,
     ) -> bool {
+        // Like the topics of a failing nsqd, these must leave room for others. A false nsqd may never get a note.
+        let result = match result {
+            TaskResult::NoRoom if self.names >= MAX_NAMES_WITH_FAILURES => TaskResult::Postponed,
+            result => result,
+        };
         self.change(key, |nsqd| nsqd.finish_task(now, task, result)) == Some(true)
     }
 
@@ -430,13 +433,11 @@ impl Scheduler {
     /// Returns whether this nsqd may get another note. The nsqds with the most notes give way to it, or whoever poses as
     /// them could prevent all pauses.
     fn make_room_for_note(&mut self, key: NsqdKey) -> bool {
-        let Some(nsqd) = self.nsqds.get(&key) else {
+        let nsqd = self.nsqds.get(&key);
+        let Some(nsqd) = nsqd.filter(|nsqd| self.has_room_for_note(nsqd)) else {
             return false;
         };
         let bytes = nsqd.bytes_per_note();
-        if self.note_bytes(&self.keys_of(&nsqd.id)) + bytes > MAX_NOTE_BYTES_PER_NSQD {
-            return false;
-        }
         while self.note_bytes(&self.paused) + bytes > MAX_NOTE_BYTES {
             let idle = self
                 .paused
@@ -448,6 +449,11 @@ impl Scheduler {
             self.change(*largest, Nsqd::forget_pauses);
         }
         true
+    }
+
+    /// Whether another note fits within the limit for one nsqd.
+    fn has_room_for_note(&self, nsqd: &Nsqd) -> bool {
+        self.note_bytes(&self.keys_of(&nsqd.id)) + nsqd.bytes_per_note() <= MAX_NOTE_BYTES_PER_NSQD
     }
 
     fn note_bytes<'a>(&self, keys: impl IntoIterator<Item = &'a NsqdKey>) -> usize {
@@ -620,6 +626,29 @@ mod tests {
         // A topic that has its note can be paused again.
         let (key, topic) = (NsqdKey::Session(SessionId(1)), format!("{:064}", 0));
         assert!(scheduler.note_pause(NOW, key, &topic.into(), true));
+    }
+
+    #[test]
+    fn a_topic_without_room_for_its_note_stays_due_unless_many_names_wait() {
+        for (other_names, stays_due) in [(0, true), (MAX_NAMES_WITH_FAILURES, false)] {
+            let mut scheduler = Scheduler::new(1, 0);
+            fill(&mut scheduler, 1, 4150, "host");
+            scheduler.names += other_names;
+            let (key, topic) = (NsqdKey::Session(SessionId(1)), Arc::from("orders"));
+            let unlisted = Some(PriorListing::Unlisted);
+            scheduler.change(key, |nsqd| nsqd.register(NOW, &topic, None, unlisted));
+            let now = Duration::from_secs(1);
+            let task = scheduler.task(now, key, &topic).unwrap();
+            assert!(scheduler.finish_task(now, key, &task, TaskResult::NoRoom));
+            assert_eq!(scheduler.task(5 * now, key, &topic).is_some(), stays_due);
+
+            let gaps = BTreeMap::from([(topic.clone(), vec!["declared".into()])]);
+            scheduler.change(key, |nsqd| nsqd.set_gaps(now, Some(&gaps)));
+            let task = scheduler.task(5 * now, key, &topic).unwrap();
+            assert!(!task.waits_for_room && task.new_since.is_none(), "{task:?}");
+            scheduler.finish_task(5 * now, key, &task, TaskResult::Postponed);
+            assert_eq!(scheduler.names - other_names, usize::from(stays_due));
+        }
     }
 
     #[test]

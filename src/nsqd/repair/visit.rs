@@ -134,6 +134,10 @@ impl<E: Environment> Visitor<'_, E> {
     }
 
     async fn repair_topic(&mut self, task: &Task) -> Result<TaskResult, NsqdError> {
+        // A request for each such topic would flood the nsqd, and delay the topics whose notes take the room.
+        if task.waits_for_room {
+            return Ok(TaskResult::NoRoom);
+        }
         let environment = &self.repair.environment;
         let Some(listed) = self.listed_channels(task).await else {
             self.list_locally(task);
@@ -175,7 +179,9 @@ impl<E: Environment> Visitor<'_, E> {
         }
         let channels = RegistryChannels { listed, gap };
         let (plan, gets_undeclared) = plan_channels(task, history, uptime, stats, &channels);
-        let created = self.execute(&client, task, &plan, gets_undeclared).await?;
+        let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
+            return Ok(TaskResult::NoRoom);
+        };
         let is_complete = lacking
             .iter()
             .all(|channel| created.iter().any(|created| **created == ***channel));
@@ -240,14 +246,14 @@ impl<E: Environment> Visitor<'_, E> {
         }
     }
 
-    /// Returns the channels that were created.
+    /// Returns the channels that were created; `None` if there is no room for the note of a pause.
     async fn execute(
         &mut self,
         client: &E::Client,
         task: &Task,
         plan: &ChannelPlan,
         gets_undeclared: bool,
-    ) -> Result<Vec<String>, NsqdError> {
+    ) -> Result<Option<Vec<String>>, NsqdError> {
         let repair = self.repair;
         let key = self.visit.key;
         let topic = &task.topic;
@@ -264,7 +270,7 @@ impl<E: Environment> Visitor<'_, E> {
             {
                 // An error would end the visit before it reaches the topics that are still paused.
                 repair.record_skipped(topic, "there is no room to record another pause");
-                return Ok(Vec::new());
+                return Ok(None);
             }
             repair.wait_until_saved().await;
         }
@@ -299,7 +305,7 @@ impl<E: Environment> Visitor<'_, E> {
                 "repaired the channels of a topic on an nsqd"
             );
         }
-        Ok(created)
+        Ok(Some(created))
     }
 }
 

@@ -67,6 +67,8 @@ pub(super) struct Nsqd {
 struct NewTopic {
     due_at: Time,
     prior_listing: PriorListing,
+    /// Whether a visit has found that it needs a pause, and there was no room for the note.
+    needs_note: bool,
 }
 
 /// Whether an nsqd was listed for a topic when it registered the topic.
@@ -121,6 +123,8 @@ pub(crate) struct Task {
     pub(crate) has_pause_note: bool,
     /// Whether it did so to create all listed channels, and not only declared ones.
     pub(crate) paused_for_undeclared: bool,
+    /// Whether all that it needs is a pause, for whose note there is still no room.
+    pub(crate) waits_for_room: bool,
 }
 
 /// How a task has ended, if its nsqd has not failed.
@@ -131,6 +135,8 @@ pub(crate) enum TaskResult {
     Postponed,
     /// The registry has not loaded, so the topic has not been looked at.
     NoRegistry,
+    /// The topic needs a pause, and there is no room for its note.
+    NoRoom,
 }
 
 impl Task {
@@ -186,6 +192,7 @@ impl Nsqd {
             self.new_topics.entry(topic.into()).or_insert(NewTopic {
                 due_at,
                 prior_listing,
+                needs_note: false,
             });
             self.add_task_at(due_at);
         }
@@ -270,7 +277,12 @@ impl Nsqd {
         due.into_iter().cloned().collect()
     }
 
-    pub(super) fn task(&self, now: Time, topic: &Arc<str>) -> Option<Task> {
+    pub(super) fn task(
+        &self,
+        now: Time,
+        topic: &Arc<str>,
+        has_room_for_note: bool,
+    ) -> Option<Task> {
         let gap = self
             .gaps
             .get(topic)
@@ -279,6 +291,11 @@ impl Nsqd {
             .new_topics
             .get(topic)
             .filter(|topic| topic.due_at <= now);
+        let lacks_room = new_topic.is_some_and(|topic| topic.needs_note)
+            && !has_room_for_note
+            && !self.has_pause_note(topic);
+        // A declared channel must not wait for the others, or the first consumer would take its messages.
+        let new_topic = new_topic.filter(|_| !lacks_room || gap.is_none());
         let task = Task {
             topic: topic.clone(),
             started_at: now,
@@ -290,6 +307,7 @@ impl Nsqd {
                 .pauses
                 .get(topic)
                 .is_some_and(|pause| !pause.is_for_gap),
+            waits_for_room: lacks_room && gap.is_none(),
         };
         (task.may_have_messages() || !task.gap.is_empty()).then_some(task)
     }
@@ -305,6 +323,12 @@ impl Nsqd {
             if result == TaskResult::NoRegistry {
                 // Its REGISTER stays withheld, or the whole cluster would list the nsqd unrepaired once this member loads.
                 new_topic.due_at = now + REPAIR_DELAY;
+            } else if result == TaskResult::NoRoom
+                || (result == TaskResult::Postponed && task.new_since.is_none())
+            {
+                // It is listed now, but a repair still saves its messages unless a consumer comes first.
+                was_new = true;
+                (new_topic.due_at, new_topic.needs_note) = (now + POSTPONE_DELAY, true);
             } else {
                 was_new = true;
                 self.new_topics.remove(topic);

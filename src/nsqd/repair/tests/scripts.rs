@@ -7,6 +7,8 @@ use raftlookupd_raft::storage::event::Event;
 use super::cluster::MEMBERS;
 use super::nsqd::{Command, Fault, producer_id};
 use super::world::{MAX_VISITS, World};
+use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::repair::scheduler::NsqdKey;
 
 const REGISTRY: &str = "orders/billing! orders/shipping";
 
@@ -237,6 +239,28 @@ async fn a_pause_that_was_never_sent_leaves_no_note() {
         "info, stats orders, pause orders"
     );
     assert!(world.state().disks[0].notes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_without_room_for_its_note_is_listed_and_repaired_once_there_is_room() {
+    let world = World::start(0, "orders/billing orders/shipping");
+    world.state().has_consumers = false;
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    let key = NsqdKey::Session(world.state().nsqds[nsqd].sessions[0].unwrap());
+    // These pauses have had no response, so their notes stay for 30 seconds.
+    world.repair(0).update(|scheduler, now| {
+        for topic in (0..100).map(|number| format!("lost{number}").into()) {
+            if scheduler.note_pause(now, key, &topic, true) {
+                scheduler.record_pause(now, key, &topic, PauseState::MayArriveLate);
+            }
+        }
+    });
+    world.run_for(25_000).await;
+    assert!(world.state().is_listed(0, nsqd, "orders"));
+    let requests = take_requests(&world, nsqd);
+    assert_eq!(requests.matches("orders").count(), 1, "{requests}");
+    world.run_for(15_000).await;
+    assert_no_message_is_missed(&world, nsqd);
 }
 
 #[tokio::test(start_paused = true)]
