@@ -1,8 +1,9 @@
 //! Takes snapshots, and purges the log up to them (thesis, 5.1).
 //!
 //! The log is purged only up to the second newest snapshot. A member that was down briefly then needs no snapshot, and
-//! the registry survives damage to the newest file. A member whose disk is almost full does not wait for further entries,
-//! which it may refuse. It purges its whole log, provided that its tables are a second copy, or that the disk is full.
+//! the registry survives damage to the newest file. If the disk is almost full, and the log is larger than the newest
+//! snapshot, a member does not wait for further entries, which it may refuse. It purges its whole log, provided that its
+//! tables are a second copy, or that the disk is full.
 //!
 //! Backups take snapshots too, but purge nothing. So entries are counted from the last compaction, and not from the
 //! newest snapshot.
@@ -51,6 +52,11 @@ fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) ->
     index(metrics.snapshot).min(kept_up_to)
 }
 
+/// Whether an early snapshot is likely to free more than it takes. Only whole segments of the log are freed.
+fn frees_space(log_bytes: u64, newest_snapshot_bytes: u64) -> bool {
+    log_bytes > MAX_SEGMENT_BYTES.max(newest_snapshot_bytes)
+}
+
 impl Compaction {
     /// Takes snapshots until the member stops. A disk that is full is also almost full.
     pub(crate) async fn run(self, is_almost_full: impl Fn() -> bool, is_full: impl Fn() -> bool) {
@@ -67,8 +73,8 @@ impl Compaction {
             // Installing a snapshot purges the log as well.
             let compacted = compacted.max(index(metrics.purged));
             let entries = index(metrics.last_applied).saturating_sub(compacted);
-            // Only whole segments are freed.
-            let is_urgent = is_almost_full() && bytes > MAX_SEGMENT_BYTES && entries > 0;
+            let snapshot_bytes = self.snapshots.newest_size().unwrap_or(0);
+            let is_urgent = is_almost_full() && entries > 0 && frees_space(bytes, snapshot_bytes);
             if !is_urgent && !self.is_due(entries, bytes - retained_bytes) {
                 continue;
             }
@@ -177,5 +183,13 @@ mod tests {
                 );
             }
         });
+    }
+
+    #[test]
+    fn an_early_snapshot_needs_a_log_that_is_larger_than_a_segment_and_the_newest_snapshot() {
+        let segment = MAX_SEGMENT_BYTES;
+        assert!(frees_space(segment + 1, 0) && !frees_space(segment, 0));
+        assert!(frees_space(3 * segment + 1, 3 * segment));
+        assert!(!frees_space(3 * segment, 3 * segment));
     }
 }
