@@ -8,6 +8,23 @@
 //! A member that runs out of memory is killed, and killed again after each start, because its registry is still as
 //! large. Any client that may register could cause that. So a member whose memory is almost full refuses the same
 //! writes as a member that is low on disk space.
+//!
+//! # Is there room?
+//!
+//! Nine rules answer this question. They stay separate, because each protects something else. With 10 MiB free on a large
+//! disk, for example, the member refuses entries, but may still campaign.
+//!
+//! | step | is taken only if | rule |
+//! |---|---|---|
+//! | accept registrations; accept any entry | the free space is above the limit; above a quarter of the limit | `next_level` in [`thresholds`] |
+//! | campaign, and so append an entry | the member accepts entries, or 2 MiB and an inode are free | [`ResourceLimits::has_room_to_append`] |
+//! | start on a disk that seems to have that room | a trial shows that the log can grow | `check_can_grow` in `storage/src/wal/raft_log.rs` |
+//! | write a snapshot | it fits, and leaves 2 MiB to a log that may grow | `check_fits` in `storage/src/snapshot.rs` |
+//! | take a snapshot early, on an almost full disk | the log is larger than a segment, and than the newest snapshot | `frees_space` in `raft/src/maintenance/compaction.rs` |
+//! | take a snapshot for a backup | the member accepts entries | `backup` in `raft/src/node/handle.rs` |
+//! | write to the tables | three times the content fits, and leaves the log its room | `required_space` in `storage/src/checkpoint.rs` |
+//! | rewrite tables that were given up | they fit beside another snapshot. On an almost full disk, they must also fit into the space of the old tables | `request_rewrite_if_it_fits` in the same file |
+//! | shrink the tables | a second set of the same size fits | `has_resources_to_shrink` in the same file |
 
 mod thresholds;
 
