@@ -5,9 +5,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::timing::SLOW_QUERY_THRESHOLD;
 
@@ -16,6 +18,10 @@ const MAX_CACHED_NAMES: usize = 64;
 
 /// A single failed query may be a lost packet. This many in a row are reported.
 const MIN_FAILED_QUERIES: u32 = 2;
+
+/// A member that is down is dialled up to a hundred times a second. A name server that limits its clients would refuse
+/// the whole machine if each dial made a query.
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Queries the name service.
 type QueryFn = dyn Fn(String) -> QueryFuture + Send + Sync;
@@ -31,8 +37,10 @@ type QueryReceiver = watch::Receiver<Option<QueryResult>>;
 #[derive(Default)]
 struct CacheEntry {
     addresses: Vec<SocketAddr>,
-    /// The query in progress. Each query occupies a thread until the system's resolver times out.
-    pending_query: Option<QueryReceiver>,
+    /// The last query, and when it began.
+    last_query: Option<(QueryReceiver, Instant)>,
+    /// Whether that query is in progress. Each query occupies a thread until the system's resolver times out.
+    is_pending: bool,
     /// The number of queries that have failed since the last success, and the last error.
     failures: Option<(u32, String)>,
 }
@@ -59,7 +67,7 @@ impl Resolver {
         })
     }
 
-    /// Resolves `host:port`. Addresses may change, so each call makes a new query.
+    /// Resolves `host:port`. Addresses may change, so each call makes a new query, unless it can share a recent one.
     pub(super) async fn resolve(self: &Arc<Self>, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
@@ -91,24 +99,27 @@ impl Resolver {
         (count >= MIN_FAILED_QUERIES).then_some(error)
     }
 
-    /// Starts a query unless one is in progress. Also returns the cached addresses.
+    /// Starts a query unless the last one is in progress or recent. Also returns the cached addresses.
     fn start_query(
         self: &Arc<Self>,
         address: &str,
     ) -> io::Result<(QueryReceiver, Vec<SocketAddr>)> {
         let mut cache = self.cache.lock();
         if !cache.contains_key(address) && cache.len() >= MAX_CACHED_NAMES {
-            cache.retain(|_, name| name.pending_query.is_some());
+            cache.retain(|_, name| name.is_pending);
             if cache.len() >= MAX_CACHED_NAMES {
                 return Err(io::Error::other("too many names are being resolved"));
             }
         }
         let name = cache.entry(address.to_string()).or_default();
-        if let Some(query) = &name.pending_query {
+        if let Some((query, started_at)) = &name.last_query
+            && (name.is_pending || started_at.elapsed() < MIN_QUERY_INTERVAL)
+        {
             return Ok((query.clone(), name.addresses.clone()));
         }
         let (sender, query) = watch::channel(None);
-        name.pending_query = Some(query.clone());
+        name.last_query = Some((query.clone(), Instant::now()));
+        name.is_pending = true;
         let last = name.addresses.clone();
         let (this, address) = (self.clone(), address.to_string());
         tokio::spawn(async move {
@@ -124,7 +135,7 @@ impl Resolver {
     fn finish_query(&self, address: &str, resolved: &QueryResult) {
         let mut cache = self.cache.lock();
         if let Some(name) = cache.get_mut(address) {
-            name.pending_query = None;
+            name.is_pending = false;
             if let Ok(addresses) = resolved {
                 name.addresses.clone_from(addresses);
             }
@@ -139,7 +150,6 @@ impl Resolver {
 mod tests {
     use std::collections::VecDeque;
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
 
     use super::*;
 
@@ -198,8 +208,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_name_that_was_never_resolved_is_an_error() {
         let (resolver, _) = scripted_resolver(vec![(1, Err(io::Error::other("no such name")))]);
-        let error = resolver.resolve("b:4162").await.unwrap_err();
-        assert_eq!(error.to_string(), "no such name");
+        for _ in 0..2 {
+            let error = resolver.resolve("b:4162").await.unwrap_err();
+            assert_eq!(error.to_string(), "no such name");
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -216,7 +228,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_name_keeps_its_last_addresses_and_repeated_failures_are_reported() {
         let failure = || (1, Err(io::Error::other("no such name")));
-        let (resolver, _) = scripted_resolver(vec![
+        let (resolver, query_count) = scripted_resolver(vec![
             (1, Ok(1)),
             (1, Ok(2)),
             failure(),
@@ -230,8 +242,13 @@ mod tests {
             (2, Some("no such name")),
             (3, None),
         ] {
-            assert_eq!(resolver.resolve("b:1").await.unwrap(), [address(last)]);
-            assert_eq!(resolver.error("b:1").as_deref(), error);
+            // The dials of half a second share one query, whose failure counts once.
+            for _ in 0..5 {
+                assert_eq!(resolver.resolve("b:1").await.unwrap(), [address(last)]);
+                assert_eq!(resolver.error("b:1").as_deref(), error);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
         }
+        assert_eq!(query_count.load(Ordering::Relaxed), 5);
     }
 }
