@@ -19,6 +19,8 @@ pub(crate) mod code {
     pub(crate) const NO_QUORUM: &str = "NO_QUORUM";
     pub(crate) const DISK_FULL: &str = "DISK_FULL";
     pub(crate) const OUTCOME_UNKNOWN: &str = "OUTCOME_UNKNOWN";
+    /// The check of a deletion's token finds this code in the error's text, so `describe_error_code` must not reword it.
+    pub(crate) const MISSING_ARG_TOPIC: &str = "MISSING_ARG_TOPIC";
 }
 
 /// An error of this crate. Its message is one line, with nsqlookupd's wording if nsqlookupd has the

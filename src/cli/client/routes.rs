@@ -14,7 +14,7 @@ use crate::api::{
     Explained, History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName, PinnedNames,
     RegisteredNsqd, Topics,
 };
-use crate::error::{CliError, FailureKind};
+use crate::error::{CliError, FailureKind, code};
 use crate::http_client::StreamingResponse;
 
 const STATUS_PATH: &str = "/cluster/status";
@@ -313,22 +313,28 @@ impl ClusterClient {
             .map(drop)
     }
 
-    /// Fails unless the token may delete. A member checks the token first, and then rejects the request, which has no name.
-    pub(crate) async fn check_may_delete(&self) -> Result<()> {
-        match self.post_idempotent("/channel/delete", &[]).await {
-            Err(error) if error.kind == FailureKind::OutcomeUnknown => Err(CliError::new(
+    /// Fails unless the token may delete such a name. A member checks the token first, and then rejects the request, which
+    /// has no name. A proxy may have rules for each path, so this uses the path of the deletion.
+    pub(crate) async fn check_may_delete(&self, channel: Option<&str>) -> Result<()> {
+        const UNCHECKED: &str = "the token could not be checked, so nothing was changed";
+        let Err(error) = self.post_idempotent(deletion_path(channel), &[]).await else {
+            return Ok(());
+        };
+        match error.kind {
+            _ if error.reason.contains(code::MISSING_ARG_TOPIC) => Ok(()),
+            FailureKind::AccessDenied => Err(error),
+            // Its reason would say that a change may have been made.
+            FailureKind::OutcomeUnknown => Err(CliError::new(
                 FailureKind::Unreachable,
-                "no member has confirmed that the token may delete, so nothing was changed",
+                format!("{UNCHECKED}: the response was lost"),
             )),
-            Err(error) if error.reason.contains("MISSING_ARG_TOPIC") => Ok(()),
-            checked => checked.map(drop),
+            _ => Err(error.context(UNCHECKED)),
         }
     }
 
     /// The request is not repeated, because it could remove what an nsqd has registered since.
     pub(crate) async fn delete(&self, topic: &str, channel: Option<&str>) -> Result<()> {
-        let path = channel.map_or("/topic/delete", |_| "/channel/delete");
-        self.post(path, &name_params(topic, channel))
+        self.post(deletion_path(channel), &name_params(topic, channel))
             .await
             .map(drop)
     }
@@ -382,6 +388,10 @@ impl ClusterClient {
             .await
             .map(drop)
     }
+}
+
+fn deletion_path(channel: Option<&str>) -> &'static str {
+    channel.map_or("/topic/delete", |_| "/channel/delete")
 }
 
 fn name_params<'a>(topic: &'a str, channel: Option<&'a str>) -> Vec<(&'static str, &'a str)> {

@@ -61,7 +61,7 @@ impl Deletion<'_> {
     pub(crate) async fn run(&self) -> Result<Outcome, CliError> {
         // nsqds check no token, and have their turn before the registry.
         retry(RETRY_TIMEOUT, async || {
-            self.fleet.cluster.check_may_delete().await
+            self.fleet.cluster.check_may_delete(self.channel).await
         })
         .await?;
         let selection = self.fleet.nsqds_to_change().await?;

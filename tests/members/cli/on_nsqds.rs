@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 
+use axum::http::StatusCode;
 use raftlookupd_test_kit::nsqd::Channel;
 use serde_json::json;
 
@@ -12,6 +13,7 @@ use crate::support::cli::{
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
+use crate::support::mock_cluster::serve;
 use crate::support::{WAIT_TIMEOUT, assert_contains, http, mock_http, signal, wait_until};
 
 const DELETE: &str = "channel delete orders old --on-nsqds";
@@ -573,6 +575,29 @@ fn a_deletion_is_made_to_survive_a_crash_without_changing_anything_else() {
         .cli("topic delete mails --on-nsqds")
         .expect_stderr(0, "mails can return");
     assert_eq!(take_changes(), ["POST /topic/delete"]);
+}
+
+#[test]
+fn a_deletion_stops_if_a_proxy_hides_the_check_of_its_token() {
+    for (command, path, status) in [
+        (DELETE, "/channel/delete", StatusCode::BAD_REQUEST),
+        (
+            "topic delete orders --on-nsqds",
+            "/topic/delete",
+            StatusCode::FORBIDDEN,
+        ),
+    ] {
+        let (sender, requests) = mpsc::channel();
+        let proxy = serve(move |request, _| {
+            sender.send(request.to_string()).unwrap();
+            (status, "<html>an error page</html>")
+        });
+        run_cli(&[proxy], &Vec::from_iter(command.split(' ')))
+            .expect_stderr(3, "the token could not be checked, so nothing was changed")
+            .expect_stderr(3, &format!("responded with {}", status.as_u16()));
+        let changes = requests.try_iter().filter(|it| it.starts_with("POST"));
+        assert_eq!(Vec::from_iter(changes), [format!("POST {path}")]);
+    }
 }
 
 #[test]
