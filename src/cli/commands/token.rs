@@ -43,7 +43,8 @@ pub(crate) fn run(command: &TokenCommand) -> Result<(), CliError> {
         .expires
         .map(|after| unix_millis().saturating_add(to_millis(after)));
     let NewToken { secret, entry } = generate(&command.name, &command.scope, expiry);
-    if write_stdout(|out| out.write_all(entry.as_bytes()))? == PipeState::Closed {
+    // The entry is appended to a file, whose last line may lack its end.
+    if write_stdout(|out| write!(out, "\n{entry}"))? == PipeState::Closed {
         // Without its hash in the file, the token is useless.
         return Err(CliError::other(
             "standard output was closed before the lines for --auth-file were written",
