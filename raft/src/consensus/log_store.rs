@@ -57,8 +57,6 @@ impl LogStore {
         let end = wal.last_or_purged_index();
         let read_state = ReadState::default();
         read_state.leases().set_last_index(end.unwrap_or(0));
-        // An earlier process may have been holding its vote for a read lease.
-        read_state.leases().hold_vote(tokio::time::Instant::now());
         let durable = DurableIndex::new(end.map_or(0, |end| end.saturating_add(1)));
         LogStore {
             durable_index: durable.with_sync_times(wal.clone()),
@@ -69,10 +67,11 @@ impl LogStore {
         }
     }
 
-    /// Sets the duration of read leases, which only the simulation varies. The hold of the vote is that long too.
+    /// Sets the duration of read leases, and holds the vote for that long. Every start of a member calls this.
     pub(crate) fn with_lease_duration(self, duration: Duration) -> Self {
         let mut leases = self.read_state.leases();
         leases.set_duration(duration);
+        // An earlier process may have been holding its vote for a read lease.
         leases.hold_vote(tokio::time::Instant::now());
         drop(leases);
         self
@@ -533,6 +532,7 @@ fn index(entry: &Entry) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::consensus::read_lease::LEASE_DURATION;
     use std::time::Duration;
 
     use crate::consensus::fixtures::{blank_entry, log_id, temp_store};
@@ -547,7 +547,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_held_vote_is_replaced_only_after_the_hold_expires() {
         let (_dir, store) = temp_store();
-        let mut log = LogStore::new(store.log());
+        let mut log = LogStore::new(store.log()).with_lease_duration(LEASE_DURATION);
         let read_state = log.read_state();
         let mut waits = async |vote| {
             let started_at = tokio::time::Instant::now();
