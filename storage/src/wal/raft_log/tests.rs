@@ -66,7 +66,7 @@ fn the_sync_of_a_vote_counts_for_the_estimate() {
     for term in 1..=2 {
         log.save_vote(StoredVote { term, ..VOTE }).unwrap();
     }
-    assert!(log.sync_time() > Duration::ZERO);
+    assert!(log.shared.sync_timer.estimate.lock().get() > Duration::ZERO);
 }
 
 fn modify_first_segment(data_path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
