@@ -1,4 +1,5 @@
 # Where NSQ's chart has the same setting, the key is the same. docs/kubernetes-migration.md lists the keys to remove.
+# Give each cluster a Helm release of its own, because two copies of this chart in one release select each other's pods.
 
 image:
   # Where you have pushed the image.
