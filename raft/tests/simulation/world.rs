@@ -388,6 +388,14 @@ impl World {
             // The machine that it was to replace has returned first.
             Some(Error::Membership(reason)) if is_replacing && reason.contains("is running at") => {
                 self.crash(id);
+                // That machine may have been stopped since, and the repair would then have missed this one.
+                if !self
+                    .hosts
+                    .iter()
+                    .any(|it| it.is_replaced && it.process.is_some())
+                {
+                    self.start(id);
+                }
             }
             // A member whose batch is refused before it hears of its removal names that as one of the possible causes.
             Some(error @ (Error::Removed(_) | Error::Membership(_))) => {
