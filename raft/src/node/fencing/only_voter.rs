@@ -31,6 +31,10 @@ pub(crate) async fn monitor_only_voter(
 ) {
     let mut witnesses = local_identity.watch_witnesses();
     loop {
+        if !view.is_only_voter() {
+            // This member has caught up. Those calls must not count if the cluster soon shrinks to it again.
+            local_identity.forget_unknown_ids();
+        }
         state.set_outdated(witness_against_only_voter(&local_identity, &view).is_some());
         tokio::select! {
             _ = witnesses.changed() => {}
@@ -83,9 +87,12 @@ mod tests {
     fn one_of_several_voters_is_not_outdated() {
         run(async {
             let (_metrics, me, state) = monitor(&[1, 2, 3]);
-            me.record_witness(2, "m2", Evidence::UnknownId);
+            me.record_witness(2, "m2", Evidence::RecordAfterFork);
+            me.record_witness(3, "m3", Evidence::UnknownId);
             sleep(Duration::from_secs(1)).await;
             assert!(!state.is_outdated());
+            let witnesses = me.recent_witnesses().into_iter();
+            assert_eq!(Vec::from_iter(witnesses.map(|it| it.id)), [2]);
         });
     }
 }

@@ -199,6 +199,14 @@ impl LocalIdentity {
         witnesses
     }
 
+    /// Forgets the witnesses whose last call has shown only an [unknown id](Evidence::UnknownId). Notifies nobody.
+    pub(crate) fn forget_unknown_ids(&self) {
+        self.witnesses.send_if_modified(|witnesses| {
+            witnesses.retain(|witness| witness.evidence != Evidence::UnknownId);
+            false
+        });
+    }
+
     /// Subscribes to the calls of [`record_witness`](Self::record_witness).
     pub(crate) fn watch_witnesses(&self) -> watch::Receiver<Vec<Witness>> {
         self.witnesses.subscribe()
