@@ -69,7 +69,7 @@ fn quorum_checks_are_on_unless_turned_off() {
 
 /// `helm upgrade --reuse-values` from 0.7.0 has none of these values.
 #[test]
-fn repairs_are_off_unless_turned_on() {
+fn repairs_are_on_unless_turned_off() {
     if !has_helm() {
         return;
     }

@@ -31,13 +31,13 @@ nsqlookupd:
   # Changing this later takes a second step: see docs/kubernetes.md.
   replicaCount: 3
 
-  # When an nsqd gets OK: commit, or receipt, which does not slow down a busy nsqd. Empty means commit, so that an
-  # upgrade does not change the mode. See "When nsqd gets OK" in docs/behaviour.md.
+  # When an nsqd gets OK: receipt or commit. Empty means receipt. With commit, the chart also sets --fast-nsqd-start.
+  # See "When nsqd gets OK" in docs/behaviour.md.
   nsqdAck: ""
 
-  # Let the members create the channels that nsqds lack, for which they connect to the nsqds' HTTP ports. We recommend it,
-  # but it is off so that an upgrade changes nothing. See docs/repairs.md.
-  repairChannels: false
+  # The members create the channels that nsqds lack, for which they connect to the nsqds' HTTP ports. With false, the
+  # channels of a starting nsqd can miss messages. See docs/repairs.md.
+  repairChannels: true
   # Behind a service mesh or a proxy: the networks of the nsqds' broadcast addresses, such as [10.244.0.0/16].
   repairAllow: []
 
@@ -76,7 +76,7 @@ nsqlookupd:
   httpsPort: 4163
 
   # Topics and channels to create before their first message, such as {orders: [billing], audit: []}. Names that you remove
-  # from here can expire again, and {} withdraws all of them. To remove names, pass your whole values file and omit
+  # from here are no longer declared, and {} withdraws all of them. To remove names, pass your whole values file and omit
   # --reuse-values, which merges the old names back in.
   topics:
   # Let the Job create the channels on nsqds that already have their topic, and fail unless it reaches every listed nsqd.

@@ -125,16 +125,18 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env:
-            # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
-            - name: RAFTLOOKUPD_FAST_NSQD_START
-              value: "on"
+            {{- /* Not flags, so that a rollback of only the image works: earlier releases ignore unknown variables. */}}
             {{- with $lookupd.nsqdAck }}
             - name: RAFTLOOKUPD_NSQD_ACK
               value: {{ . | quote }}
             {{- end }}
-            {{- if $lookupd.repairChannels }}
-            - name: RAFTLOOKUPD_REPAIR_CHANNELS
+            {{- if eq (toString $lookupd.nsqdAck) "commit" }}
+            - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
+            {{- end }}
+            {{- if eq (toString $lookupd.repairChannels) "false" }}
+            - name: RAFTLOOKUPD_REPAIR_CHANNELS
+              value: "off"
             {{- end }}
             {{- with $lookupd.repairAllow }}
             - name: RAFTLOOKUPD_REPAIR_ALLOW
