@@ -9,8 +9,6 @@ x-member: &member
   restart: unless-stopped
   environment:
     RAFTLOOKUPD_INITIAL_CLUSTER: a=lookupd-a:4162,b=lookupd-b:4162,c=lookupd-c:4162
-    RAFTLOOKUPD_NSQD_ACK: receipt
-    RAFTLOOKUPD_REPAIR_CHANNELS: "on"
     # For commands such as `docker compose exec lookupd-a raftlookupd doctor`.
     RAFTLOOKUPD_ENDPOINTS: lookupd-a:4161,lookupd-b:4161,lookupd-c:4161
 

@@ -62,15 +62,6 @@ spec:
             - --initial-cluster=$(SET_NAME)-0=$(SET_NAME)-0.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-1=$(SET_NAME)-1.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-2=$(SET_NAME)-2.$(SET_NAME).$(POD_NAMESPACE).svc:4162
             - --data-path=/data
           env:
-            # Not a flag, so that a rollback of only the image works: earlier releases ignore unknown variables.
-            - name: RAFTLOOKUPD_FAST_NSQD_START
-              value: "on"
-            # Recommended: see "When nsqd gets OK" in docs/behaviour.md.
-            #- name: RAFTLOOKUPD_NSQD_ACK
-            #  value: receipt
-            # Recommended: see docs/repairs.md.
-            #- name: RAFTLOOKUPD_REPAIR_CHANNELS
-            #  value: "on"
             - name: SET_NAME
               valueFrom:
                 fieldRef:
