@@ -1,7 +1,7 @@
 export TMPDIR=$HOME/tmp
 background 'cargo dev'
 prints 'ready: '
-prints 'it has the recommended settings'
+prints 'one of 3 members, replicated'
 pid=$(awk '$1 == "n1" && $2 == "127.0.0.1:4160" { print $5; exit }' "$output")
 
 # Try it

@@ -6,6 +6,6 @@ background '--tcp-address=127.0.0.1:5160'
 eventually raftlookupd health --endpoint=127.0.0.1:5161 --probe=sync
 shows '--to 127.0.0.1:5161' -x '+ channel orders/billing'
 stop_all
-background '--repair-channels=on'
+background 'raftlookupd --data-path=/var/lib/raftlookupd'
 ready host1
 [ "$(raftlookupd channels orders)" = billing ]

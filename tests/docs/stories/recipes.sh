@@ -20,7 +20,7 @@ spawn haproxy -f ports.cfg
 
 enter 'repair_allow'
 execute host1 tee member.toml <<<"$text" >/dev/null
-spawn execute host1 raftlookupd --config=member.toml --broadcast-address=host1 --nsqd-ack=receipt --repair-channels=on
+spawn execute host1 raftlookupd --config=member.toml --broadcast-address=host1
 export RAFTLOOKUPD_ENDPOINTS=host1:4161
 eventually raftlookupd status
 

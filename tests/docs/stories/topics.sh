@@ -1,5 +1,5 @@
 # A single member is enough, and starts faster than a cluster.
-spawn raftlookupd --repair-channels=on
+spawn raftlookupd
 ready host1
 
 needs nsqd

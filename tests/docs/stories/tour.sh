@@ -41,8 +41,8 @@ kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 shows 'raftlookupd lookup orders' '127.0.0.1:4150'
 shows 'raftlookupd status' "$leader does not respond to the leader"
-prints "raftlookupd --nsqd-ack=receipt --repair-channels=on --name=$leader"
-spawn eval "$(grep -rhE "raftlookupd --nsqd-ack=receipt --repair-channels=on --name=$leader" "$world/output")"
+prints "raftlookupd --name=$leader"
+spawn eval "$(grep -rhE "raftlookupd --name=$leader" "$world/output")"
 shows 'raftlookupd status' -x 'healthy'
 
 # Find out why an nsqd is not listed
