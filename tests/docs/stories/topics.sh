@@ -25,9 +25,9 @@ shows 'raftlookupd queues orders' -x 'messages: 3, nsqds: 1'
 shows 'legacy --on-nsqds' 'nothing was changed, because deleting orders/legacy destroys 3 messages'
 shows 'legacy --on-nsqds --force' 'nsqds changed: 1'
 
-# Pin a topic or channel
-run 'raftlookupd topic pin'
-
 # Retention
 shows 'raftlookupd idle' 'never: declared by shop'
 run 'raftlookupd idle --dry-run'
+
+# Pin a topic or channel
+run 'raftlookupd topic pin'
