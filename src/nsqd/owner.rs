@@ -132,6 +132,7 @@ pub use receipts::{ReceiptId, ReceiptScope};
 use session::Channels;
 use sessions::Sessions;
 use waiting::WaitingCommands;
+pub use withheld::WithheldRegister;
 
 /// A member that has been unable to commit for this long answers every command at once. An election takes less time.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,6 +154,8 @@ pub struct Owner {
     batches: Batches,
     waiting: WaitingCommands,
     receipts: ReceiptQueue,
+    /// When reads stop waiting for the last withheld REGISTER.
+    reads_wait_until: MonotonicTime,
     outage: OutageState,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
@@ -191,6 +194,7 @@ impl Owner {
             batches: Batches::default(),
             waiting: WaitingCommands::default(),
             receipts: ReceiptQueue::default(),
+            reads_wait_until: Duration::ZERO,
             outage: OutageState::default(),
             check_cursor: None,
             effects: Vec::new(),

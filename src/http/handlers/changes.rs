@@ -129,10 +129,14 @@ pub(in crate::http) async fn submit_event(
         let node = state.node().await?;
         let deadline = Instant::now() + state.write_timeout;
         // As at one nsqlookupd, a change follows the commands that already have their response.
-        state
-            .owner
-            .wait_for_earlier_commands(ReceiptScope::topic_or_all(topic_of(&event)), deadline)
-            .await;
+        let scope = ReceiptScope::topic_or_all(topic_of(&event));
+        if matches!(event, Event::Tombstone { .. }) {
+            // A tombstone hides only an nsqd that is listed.
+            state.owner.wait_for_earlier_commands(scope, deadline).await;
+        } else {
+            // If a deletion waited for a withheld REGISTER, the repair would create the channel that is being deleted.
+            state.owner.wait_for_earlier_receipts(scope, deadline).await;
+        }
         let timeout = deadline.saturating_duration_since(Instant::now());
         prepare(&node, &mut event, timeout).await?;
         let deletes_pending = deletes_pending_channel(state, &node, &event).await;

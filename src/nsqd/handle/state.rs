@@ -10,12 +10,13 @@ use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::{LogRateLimiter, NodeHandle};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::PendingSignals;
 use crate::metrics::{Metrics, SessionEvent};
 use crate::nsqd::owner::{
     CloseReason, Effect, Now, Owner, OwnerSettings, ReceiptScope, SessionId, Ticket, Verdict,
+    WithheldRegister,
 };
 use crate::text::durations::{to_millis, unix_millis};
 
@@ -30,6 +31,8 @@ pub(super) struct OwnerState {
     pub(super) owner: Owner,
     /// Commands that wait for a verdict.
     pub(super) tickets: HashMap<Ticket, oneshot::Sender<Verdict>>,
+    /// The withheld REGISTERs for which requests wait. Dropping a sender wakes these requests.
+    pub(super) awaited_registers: HashMap<WithheldRegister, watch::Sender<()>>,
     /// Connections that this member may have to close.
     pub(super) connections: HashMap<SessionId, oneshot::Sender<CloseReason>>,
     pub(super) pending: Arc<PendingSignals>,
@@ -46,6 +49,7 @@ impl OwnerState {
         OwnerState {
             owner: Owner::new(settings),
             tickets: HashMap::new(),
+            awaited_registers: HashMap::new(),
             connections: HashMap::new(),
             pending: Arc::default(),
             metrics,
@@ -91,14 +95,17 @@ impl OwnerState {
         let has_unsettled = self
             .owner
             .last_unsettled_receipt(ReceiptScope::All)
-            .is_some();
+            .is_some()
+            || self.owner.has_recent_withheld();
         self.pending
-            .has_unsettled_receipts
+            .has_unsettled_commands
             .store(has_unsettled, Ordering::Release);
         let settled = self.owner.settled_receipt();
         self.pending
             .settled_receipt
             .send_if_modified(|known| std::mem::replace(known, settled) != settled);
+        self.awaited_registers
+            .retain(|register, sender| !sender.is_closed() && self.owner.is_unlisted_for(register));
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Reply(ticket, verdict) => {
@@ -271,7 +278,6 @@ mod tests {
     use std::time::Duration;
 
     use raftlookupd_raft::storage::registry::values::PeerInfo;
-    use tokio::sync::watch;
 
     use super::*;
     use crate::config::NsqdAck;

@@ -167,6 +167,8 @@ pub(super) struct WithheldTopic {
     pub(super) precedes_deletion: bool,
     /// Whether this member's own responses list the nsqd for the topic meanwhile.
     pub(super) is_served: bool,
+    /// When the first of its REGISTERs arrived.
+    pub(super) since: MonotonicTime,
 }
 
 #[derive(Debug)]

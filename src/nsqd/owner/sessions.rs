@@ -79,8 +79,10 @@ impl Sessions {
     }
 
     /// The sessions that have withheld topics.
-    pub(super) fn withholding(&self) -> impl Iterator<Item = &Session> {
-        self.withholding.iter().filter_map(|id| self.open.get(id))
+    pub(super) fn withholding(&self) -> impl DoubleEndedIterator<Item = (SessionId, &Session)> {
+        self.withholding
+            .iter()
+            .filter_map(|id| Some((*id, self.open.get(id)?)))
     }
 
     /// The sessions that have overdue names.

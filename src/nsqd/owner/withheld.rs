@@ -3,19 +3,36 @@
 //! A *withheld* topic is wanted, so neither a PING nor another session removes what is recorded of it. But it is not
 //! claimed anew, and is served as pending only if this member has had no registry for the repair. Its REGISTER has had its
 //! response, and takes effect when the repair has ended, or when the session registers any channel of the topic.
+//!
+//! A lookup that follows that response should list the nsqd, as at an nsqlookupd. So reads wait for a withheld REGISTER,
+//! but only while it is recent, because a repair can take much longer than a consumer should wait.
 
 use std::collections::BTreeSet;
+use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
 use super::session::WithheldTopic;
-use super::{CommandReply, ListingState, Now, Owner, Register, SessionId};
+use super::{
+    CommandReply, ListingState, MonotonicTime, Now, Owner, ReceiptScope, Register, SessionId,
+};
 use crate::text::durations::to_millis;
 
 /// Within this time after an IDENTIFY, a member has begun its repairs, even if it first waits for a quorum.
 const REPAIR_START_TIMEOUT_MS: UnixMillis = 5_000;
+
+/// For how long after a withheld REGISTER reads wait for it. That suffices for a visit to an nsqd that responds.
+const READ_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Identifies a withheld REGISTER.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct WithheldRegister {
+    session: SessionId,
+    topic: Arc<str>,
+}
 
 /// Finds the attachment with which the age of an nsqd's process is compared, for a session that began at this time.
 pub(super) fn find_listed_since(
@@ -75,7 +92,15 @@ impl Owner {
     }
 
     /// Handles a REGISTER of a topic that is withheld.
-    pub fn withhold(&mut self, session: SessionId, topic: &str, db: Option<&RegistrationDb>) {
+    pub fn withhold(
+        &mut self,
+        now: Now,
+        session: SessionId,
+        topic: &str,
+        db: Option<&RegistrationDb>,
+    ) {
+        self.now = now;
+        self.reads_wait_until = now.monotonic + READ_WAIT_TIMEOUT;
         let withheld = WithheldTopic {
             // The topic must not stay listed through a claim that the nsqd has given up.
             keeps_claim: !matches!(
@@ -85,21 +110,65 @@ impl Owner {
             may_be_new: db.is_none_or(|db| db.channels(topic).is_none()),
             precedes_deletion: false,
             is_served: false,
+            since: now.monotonic,
         };
         self.sessions.update(session, |session| {
-            // A repeated REGISTER must not unlist the nsqd.
-            let is_served = session
-                .withheld
-                .get(topic)
-                .is_some_and(|known| known.is_served);
-            session.withheld.insert(
-                topic.into(),
-                WithheldTopic {
-                    is_served,
-                    ..withheld
-                },
-            )
+            // A repeated REGISTER must neither unlist the nsqd, nor make reads wait again.
+            let known = session.withheld.get(topic).unwrap_or(&withheld);
+            let withheld = WithheldTopic {
+                is_served: known.is_served,
+                since: known.since,
+                ..withheld
+            };
+            session.withheld.insert(topic.into(), withheld)
         });
+    }
+
+    /// Whether any read may have to wait for a withheld REGISTER.
+    pub fn has_recent_withheld(&self) -> bool {
+        self.now.monotonic < self.reads_wait_until && self.sessions.withholding().next().is_some()
+    }
+
+    /// A withheld REGISTER for which a read that arrived at this time still has to wait, and for how long at most.
+    pub fn withheld_before(
+        &self,
+        now: MonotonicTime,
+        scope: ReceiptScope<'_>,
+        arrived_at: MonotonicTime,
+    ) -> Option<(WithheldRegister, Duration)> {
+        let topics = match scope {
+            _ if !self.has_recent_withheld() => return None,
+            ReceiptScope::All => (Unbounded, Unbounded),
+            ReceiptScope::Topic(topic) => (Included(topic), Included(topic)),
+            // The REGISTER cannot change the channels, and its nsqd holds up a publisher while it requests them.
+            ReceiptScope::Channels(_) => return None,
+        };
+        // The newest sessions are the most likely to have recent REGISTERs.
+        self.sessions.withholding().rev().find_map(|(id, session)| {
+            let mut in_scope = session.withheld.range::<str, _>(topics);
+            in_scope.find_map(|(topic, withheld)| {
+                let remaining = (withheld.since + READ_WAIT_TIMEOUT).saturating_sub(now);
+                let waits =
+                    withheld.since <= arrived_at && !withheld.is_served && !remaining.is_zero();
+                waits.then(|| {
+                    (
+                        WithheldRegister {
+                            session: id,
+                            topic: topic.clone(),
+                        },
+                        remaining,
+                    )
+                })
+            })
+        })
+    }
+
+    /// Whether this member's responses still lack a withheld REGISTER.
+    pub fn is_unlisted_for(&self, register: &WithheldRegister) -> bool {
+        self.sessions
+            .get(&register.session)
+            .and_then(|session| session.withheld.get(&register.topic))
+            .is_some_and(|withheld| !withheld.is_served)
     }
 
     /// Lists a session's nsqd for a withheld topic at this member only. Returns whether that is a change.
@@ -165,9 +234,9 @@ impl Owner {
         let sessions = self
             .sessions
             .withholding()
-            .filter(|session| session.withheld.contains_key(topic));
+            .filter(|(_, session)| session.withheld.contains_key(topic));
         sessions
-            .map(|session| (*session.producer).clone())
+            .map(|(_, session)| (*session.producer).clone())
             .collect()
     }
 
@@ -175,7 +244,7 @@ impl Owner {
     pub fn count_withheld(&self) -> usize {
         self.sessions
             .withholding()
-            .map(|session| session.withheld.len())
+            .map(|(_, session)| session.withheld.len())
             .sum()
     }
 

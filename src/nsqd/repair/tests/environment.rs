@@ -53,8 +53,12 @@ impl Environment for SimulatedEnvironment {
     }
 
     fn withhold(&self, session: SessionId, topic: &str) {
-        let member = &mut self.world.state().cluster.nodes[self.member].member;
-        member.owner.withhold(session, topic, member.db.as_ref());
+        let cluster = &mut self.world.state().cluster;
+        let now = cluster.now();
+        let member = &mut cluster.nodes[self.member].member;
+        member
+            .owner
+            .withhold(now, session, topic, member.db.as_ref());
     }
 
     fn serve_withheld(&self, session: SessionId, topic: &Arc<str>) -> bool {

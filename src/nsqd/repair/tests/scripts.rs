@@ -8,6 +8,7 @@ use super::cluster::MEMBERS;
 use super::nsqd::{Command, Fault, producer_id};
 use super::world::{MAX_VISITS, World};
 use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::owner::ReceiptScope;
 use crate::nsqd::repair::scheduler::NsqdKey;
 
 const REGISTRY: &str = "orders/billing! orders/shipping";
@@ -64,6 +65,42 @@ async fn a_topic_is_listed_only_once_it_has_its_channels() {
         "info, stats orders, pause orders, create orders/billing, create orders/shipping, unpause orders"
     );
     assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_later_reads_in_its_scope_wait_for_a_withheld_register_and_only_briefly() {
+    let world = World::start(0, REGISTRY);
+    let now = || world.state().cluster.now().monotonic;
+    let wait_of = |scope, arrived_at| {
+        let now = now();
+        let owner = &world.state().cluster.nodes[0].member.owner;
+        owner
+            .withheld_before(now, scope, arrived_at)
+            .map(|(_, wait)| wait)
+    };
+    let before = now();
+    world.run_for(1).await;
+    let nsqd = start_bare_nsqd(&world, Fault::Hangs);
+    world.run_for(100).await;
+    for scope in [ReceiptScope::All, ReceiptScope::Topic("orders")] {
+        assert!(wait_of(scope, now()).is_some_and(|wait| wait <= Duration::from_millis(500)));
+        assert_eq!(wait_of(scope, before), None);
+    }
+    for scope in [
+        ReceiptScope::Channels("orders"),
+        ReceiptScope::Topic("order"),
+    ] {
+        assert_eq!(wait_of(scope, now()), None);
+    }
+    world.run_for(300).await;
+    world.state().nsqds[nsqd].create_topic("orders", &[]);
+    world.run_for(250).await;
+    assert_eq!(world.repair(0).counts().withheld, 1);
+    assert_eq!(
+        wait_of(ReceiptScope::All, now()),
+        None,
+        "a repetition has prolonged the wait"
+    );
 }
 
 #[tokio::test(start_paused = true)]
