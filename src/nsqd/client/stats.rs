@@ -153,6 +153,12 @@ impl TopicStats {
         MessageCount::from_depths(self.depth, self.backend_depth)
     }
 
+    /// Whether more messages wait than this process has received, so that some have come from its disk.
+    pub(crate) fn has_backlog_from_disk(&self) -> bool {
+        self.message_count
+            .is_some_and(|received| self.messages().at_least > received)
+    }
+
     pub(crate) fn has_channel(&self, name: &str) -> bool {
         self.channels
             .binary_search_by_key(&name, |channel| &channel.name)

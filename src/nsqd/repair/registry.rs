@@ -60,6 +60,16 @@ pub(super) async fn durable_channels(
     }
 }
 
+/// Whether a topic has exactly one channel, counting ephemeral ones, and that channel is not declared.
+pub(super) fn has_single_undeclared_channel(environment: &impl Environment, topic: &str) -> bool {
+    let query = |db: &RegistrationDb| {
+        db.channels(topic).is_some_and(|mut channels| {
+            channels.len() == 1 && channels.all(|channel| !db.is_declared(topic, channel))
+        })
+    };
+    environment.read_registry(query) == Some(true)
+}
+
 pub(super) fn is_listed(environment: &impl Environment, topic: &str, channel: &str) -> bool {
     environment.read_registry(|db| db.shared_key(topic, Some(channel)).is_some()) == Some(true)
 }

@@ -86,6 +86,8 @@ pub(super) struct RegistryChannels {
     pub(super) listed: BTreeSet<String>,
     /// The declared ones that the nsqd lacks. Unless a pause is resumed, a quorum has just confirmed them.
     pub(super) gap: BTreeSet<String>,
+    /// Whether the topic has only one channel, counting ephemeral ones, and nobody has declared that channel.
+    pub(super) is_single_and_undeclared: bool,
 }
 
 /// What a visit knows about the past of a topic on its nsqd.
@@ -107,7 +109,11 @@ pub(super) fn plan_channels(
     stats: &TopicStats,
     channels: &RegistryChannels,
 ) -> (ChannelPlan, bool) {
-    let RegistryChannels { listed, gap } = channels;
+    let RegistryChannels {
+        listed,
+        gap,
+        is_single_and_undeclared,
+    } = channels;
     let is_resumed = task.resumes_pause(stats);
     let gets_undeclared = match history {
         // An earlier plan has kept the messages waiting, and is completed as it began.
@@ -116,6 +122,9 @@ pub(super) fn plan_channels(
         _ if !stats.channels.is_empty() => false,
         // An earlier plan has failed before its pause.
         _ if task.paused_for_undeclared => true,
+        // An operator may have deleted the channel at the nsqd, so that the messages wait for its successor. If not, its
+        // consumer gets them anyway. With several channels, all but the first would miss them.
+        _ if *is_single_and_undeclared && stats.has_backlog_from_disk() => false,
         // The nsqd would have got them all if it had asked.
         TopicHistory::New => true,
         // A new process may have lost its disk. At an old one, an operator may have deleted the last channel, so that the

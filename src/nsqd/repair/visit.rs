@@ -8,7 +8,9 @@ use tokio::time::{Instant, sleep};
 
 use super::ChannelRepair;
 use super::environment::Environment;
-use super::registry::{NoChannelList, durable_channels, is_gap_channel, is_listed};
+use super::registry::{
+    NoChannelList, durable_channels, has_single_undeclared_channel, is_gap_channel, is_listed,
+};
 use super::rules::{RegistryChannels, TopicHistory, plan_channels};
 use super::scheduler::{PriorListing, Task, TaskResult, Time, Visit, VisitResult};
 use super::slow_pauses::LimitedClient;
@@ -177,7 +179,11 @@ impl<E: Environment> Visitor<'_, E> {
                 .filter(|channel| is_gap_channel(environment, &task.topic, channel));
             gap.extend(declared.cloned());
         }
-        let channels = RegistryChannels { listed, gap };
+        let channels = RegistryChannels {
+            listed,
+            gap,
+            is_single_and_undeclared: has_single_undeclared_channel(environment, &task.topic),
+        };
         let (plan, gets_undeclared) = plan_channels(task, history, uptime, stats, &channels);
         let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
             return Ok(TaskResult::NoRoom);

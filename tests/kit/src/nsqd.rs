@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 pub struct Topic {
     /// The number of messages that were published.
     pub accepted: u64,
+    /// How many of them earlier processes of the nsqd have accepted.
+    pub accepted_before_restart: u64,
     /// The number of waiting messages.
     pub depth: u64,
     /// Whether it keeps its messages although it may have channels.
@@ -103,6 +105,9 @@ impl Topic {
             })
         };
         let channels = Vec::from_iter(self.channels.iter().map(channel));
-        json!({"topic_name": name, "depth": self.depth, "paused": self.paused, "channels": channels})
+        json!({
+            "topic_name": name, "depth": self.depth, "paused": self.paused, "channels": channels,
+            "message_count": self.accepted - self.accepted_before_restart,
+        })
     }
 }

@@ -58,6 +58,9 @@ impl Nsqd {
     pub(super) fn restart(&mut self) {
         self.restarts += 1;
         self.started_at = Some(Instant::now());
+        for topic in self.topics.values_mut() {
+            topic.accepted_before_restart = topic.accepted;
+        }
     }
 
     /// Creates a topic with these channels at once, as nsqd does if it can ask its lookupds.

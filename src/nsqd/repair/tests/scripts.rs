@@ -133,6 +133,46 @@ async fn a_single_channel_needs_no_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_single_undeclared_channel_is_not_created_over_a_backlog_from_disk() {
+    for (registry, is_from_disk, expected) in [
+        ("orders/billing", true, &[][..]),
+        ("orders/billing", false, &["billing"]),
+        ("orders/billing!", true, &["billing"]),
+        (
+            "orders/billing orders/shipping",
+            true,
+            &["billing", "shipping"],
+        ),
+        ("orders/billing orders/tail#ephemeral", true, &["billing"]),
+    ] {
+        let world = World::start(0, registry);
+        world.state().has_consumers = false;
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        {
+            let nsqd = &mut world.state().nsqds[nsqd];
+            nsqd.topics.get_mut("orders").unwrap().publish(1_000);
+            if is_from_disk {
+                nsqd.restart();
+            }
+        }
+        // Too soon for the closing of a gap, which would come after the listing.
+        world.run_for(900).await;
+        assert!(world.state().is_listed(0, nsqd, "orders"), "{registry}");
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            expected,
+            "{registry}"
+        );
+        world.run_for(60_000).await;
+        assert_eq!(
+            world.state().nsqds[nsqd].channels("orders"),
+            expected,
+            "{registry}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_that_is_given_up_is_created_only_if_its_name_may_be_new() {
     for (load_time, is_created) in [(Duration::ZERO, false), (Duration::from_secs(2), true)] {
         let world = World::start(0, REGISTRY);
