@@ -95,6 +95,9 @@ pub(crate) enum NsqdError {
     /// The request may have arrived, or may still arrive.
     #[error("HTTP port {port}: {reason}")]
     ResponseLost { port: u16, reason: String },
+    /// With the server's own words, escaped and shortened.
+    #[error("it answers {status} {message}")]
+    Refused { status: u16, message: String },
     #[error("its response is larger than the limit of {0} bytes")]
     ResponseTooLarge(usize),
     #[error("{0}")]
@@ -158,11 +161,11 @@ impl NsqdClient {
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         let mut client = NsqdClient::new(address, base_url("http", nsqd, address), tls);
-        let info = match client.get("/info").await {
+        let info = match client.info().await {
             Err(NsqdError::TlsRequired(Some(port @ 1..))) => {
                 let address = SocketAddr::new(address.ip(), port);
                 client = NsqdClient::new(address, base_url("https", nsqd, address), tls);
-                let info = client.get("/info").await;
+                let info = client.info().await;
                 info.map_err(|error| NsqdError::HttpsFails(error.to_string()))
             }
             info => info,
@@ -188,6 +191,15 @@ impl NsqdClient {
             pause_timeout,
             ..self
         }
+    }
+
+    /// Any client can aim a member at a port of the client's own address, and then read the error in the member's status.
+    /// So nothing is quoted from a server until it has identified itself as the nsqd.
+    async fn info(&self) -> Result<NsqdInfo, NsqdError> {
+        self.get("/info").await.map_err(|error| match error {
+            NsqdError::Refused { status, .. } => format!("it answers {status}").into(),
+            other => other,
+        })
     }
 
     async fn verify(&self, mut info: NsqdInfo, nsqd: &Producer) -> Result<(), NsqdError> {
@@ -539,7 +551,10 @@ pub(crate) fn parse_refusal(port: u16, status: u16, body: &[u8]) -> NsqdError {
             reason: format!("it answers {status}"),
         },
         "" => format!("it answers {status}").into(),
-        message => format!("it answers {status} {}", quotable(message)).into(),
+        message => NsqdError::Refused {
+            status,
+            message: quotable(message),
+        },
     }
 }
 
@@ -723,6 +738,26 @@ mod tests {
             let error = connect_error(serve(head, body, None).await, &nsqd, None).await;
             assert!(error.is_some(), "{}", body.trim());
         }
+    }
+
+    #[tokio::test]
+    async fn only_a_server_that_has_identified_itself_is_quoted() {
+        let (nsqd, secret) = (registered_nsqd(), r#"{"message":"hunter2"}"#);
+        for (head, body) in [
+            ("500 Internal Server Error", secret),
+            ("200 OK", secret),
+            ("200 OK", &INFO.replace("1.3.0", "hunter2")),
+            ("hunter2", ""),
+        ] {
+            let error = connect_error(serve(head, body, None).await, &nsqd, None).await;
+            let error = error.unwrap().to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+        let address = serve("500 Internal Server Error", secret, None).await;
+        let tls = crate::security::tls::cli_client_config(None, None).unwrap();
+        let verified = NsqdClient::new(address, format!("http://{address}"), &tls);
+        let error = verified.lookupds().await.unwrap_err();
+        assert_eq!(error.to_string(), "it answers 500 hunter2");
     }
 
     #[tokio::test]

@@ -46,6 +46,7 @@ fn describe_defect(error: &CertificateError) -> String {
         E::NotValidForNameContext { expected, presented } => {
             describe_wrong_name(&expected.to_str(), presented)
         }
+        E::NotValidForName => "is not valid for the name at which it was requested: check its subjectAltName".into(),
         E::InvalidPurposeContext { required, .. } => {
             format!("is not valid for {required}: add that to its extended key usage")
         }

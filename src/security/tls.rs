@@ -32,7 +32,9 @@ use crate::security::describe::describe_own_error;
 use crate::security::pem::{Authorities, Identity, TrustedCas};
 use crate::security::reload::Loaded;
 use crate::security::system_cas::default_cas;
-use crate::security::verifiers::{CommandVerifier, LocalClientVerifier, TrustedServers};
+use crate::security::verifiers::{
+    CommandVerifier, LocalClientVerifier, TrustedServers, WrongNames,
+};
 use crate::security::x509::check_validity;
 
 /// The configurations for connections between members: `client` for outgoing connections, `server` for incoming ones.
@@ -261,7 +263,7 @@ pub(crate) fn cli_client_config(
     identity: Option<IdentityFiles>,
 ) -> Result<ClientConfig, String> {
     let cas = ca_file.map_or(Ok(TrustedCas::none()), TrustedCas::parse)?;
-    build_cli_client(TrustedServers::IssuedBy(cas), identity)
+    build_cli_client(TrustedServers::IssuedBy(cas), identity, WrongNames::Quote)
 }
 
 /// Builds the configuration for requests to nsqds. Without a CA file, it trusts the system's CAs, if there are any.
@@ -269,14 +271,17 @@ pub(crate) fn nsqd_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
 ) -> Result<ClientConfig, String> {
-    let trusted = match ca_file {
+    build_cli_client(trusted_nsqds(ca_file)?, identity, WrongNames::Quote)
+}
+
+fn trusted_nsqds(ca_file: Option<&[u8]>) -> Result<TrustedServers, String> {
+    Ok(match ca_file {
         Some(file) => TrustedServers::IssuedBy(TrustedCas::parse(file)?),
         None => TrustedServers::IssuedBySystem {
             bundle: default_cas().unwrap_or_default(),
             parsed: OnceLock::new(),
         },
-    };
-    build_cli_client(trusted, identity)
+    })
 }
 
 /// Builds the configuration for a member's requests to nsqds, from the CAs and from an optional certificate with its key.
@@ -292,9 +297,11 @@ pub(super) fn repair_client_config(
         let identity = Identity::parse(certificate_file, key_file, &provider)?;
         expiries = by_file_index(Expiries::find(&identity, None, &provider, now));
     }
+    // The server may be no nsqd, and whoever has aimed this member at it can read the error.
+    let config = build_cli_client(trusted_nsqds(ca_file)?, identity, WrongNames::Omit)?;
     Ok(Loaded {
         expiries,
-        ..Loaded::new(nsqd_client_config(ca_file, identity)?)
+        ..Loaded::new(config)
     })
 }
 
@@ -305,12 +312,13 @@ pub(crate) fn skipped_ca_blocks(ca_file: &[u8]) -> Vec<String> {
 
 /// Builds the configuration of a probe of the member on this machine, whose certificate is not verified.
 pub(crate) fn local_probe_config(identity: Option<IdentityFiles>) -> Result<ClientConfig, String> {
-    build_cli_client(TrustedServers::Any, identity)
+    build_cli_client(TrustedServers::Any, identity, WrongNames::Quote)
 }
 
 fn build_cli_client(
     trusted: TrustedServers,
     identity: Option<IdentityFiles>,
+    wrong_names: WrongNames,
 ) -> Result<ClientConfig, String> {
     let provider = crypto_provider();
     let algorithms = provider.signature_verification_algorithms;
@@ -321,6 +329,7 @@ fn build_cli_client(
         .with_custom_certificate_verifier(Arc::new(CommandVerifier {
             trusted,
             algorithms,
+            wrong_names,
         }));
     Ok(match identity {
         Some((certificate_file, key_file)) => {

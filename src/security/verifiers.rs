@@ -8,7 +8,7 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use crate::security::pem::TrustedCas;
 use crate::security::x509::check_validity;
@@ -50,6 +50,14 @@ impl TrustedServers {
 pub(super) struct CommandVerifier {
     pub(super) trusted: TrustedServers,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
+    pub(super) wrong_names: WrongNames,
+}
+
+/// What the error for a certificate with other names says about these names.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum WrongNames {
+    Quote,
+    Omit,
 }
 
 impl ServerCertVerifier for CommandVerifier {
@@ -79,7 +87,10 @@ impl ServerCertVerifier for CommandVerifier {
                     algorithms,
                 )?;
             }
-            verify_server_name(&parsed, name)?;
+            verify_server_name(&parsed, name).map_err(|error| match self.wrong_names {
+                WrongNames::Quote => error,
+                WrongNames::Omit => CertificateError::NotValidForName.into(),
+            })?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -409,7 +409,7 @@ async fn without_usable_cas_no_server_is_accepted() {
             bundle: bundle.into(),
             parsed: OnceLock::new(),
         };
-        build_cli_client(trusted, None)
+        build_cli_client(trusted, None, WrongNames::Quote)
     };
     assert_eq!(refusal(with_system_cas(&ca.pem()), &server).await, None);
 
@@ -422,6 +422,22 @@ async fn without_usable_cas_no_server_is_accepted() {
     ] {
         assert_says(refusal(client, &server).await, "not trusted here");
     }
+}
+
+#[tokio::test]
+async fn a_member_does_not_quote_the_certificate_of_a_server_with_another_name() {
+    let ca = ca(2200);
+    let (server, ca_file) = (open_server(issue(Some(&ca), OTHER_HOST)), ca.pem());
+    let command = nsqd_client_config(Some(ca_file.as_bytes()), None);
+    assert_says(refusal(command, &server).await, "only for DNS:b");
+    let member = repair_client_config(Some(ca_file.as_bytes()), None, time(NOW));
+    let error = refusal(member.map(|loaded| loaded.value), &server)
+        .await
+        .unwrap();
+    assert!(
+        error.contains("is not valid for") && !error.contains("DNS:b"),
+        "{error}"
+    );
 }
 
 #[test]
