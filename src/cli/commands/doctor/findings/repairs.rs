@@ -17,7 +17,8 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
 /// Returns a finding for each nsqd that members cannot repair.
 fn check_unreachable(evidence: &Evidence) -> Vec<Finding> {
     let advice = "Let the members reach the nsqd's HTTP port. Behind a load balancer or proxy, they also need \
-                  --repair-allow. Until then, the nsqd's new topics can miss messages.";
+                  --repair-allow. Until then, the nsqd's new topics can miss messages. If the members cannot be \
+                  allowed to reach the nsqds, accept that with --repair-channels=off on every member.";
     let mut findings = Vec::new();
     let mut by_nsqd: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
     for report in evidence.reports() {
@@ -63,7 +64,7 @@ fn check_settings(evidence: &Evidence) -> Vec<Finding> {
     }
     let problem =
         "lists nsqds before their new topics have their channels, so messages can be missed";
-    let advice = "Restart this member with --repair-channels=on.";
+    let advice = "Restart this member with --repair-channels=on, which is the default.";
     let members: BTreeSet<&String> = evidence
         .reports()
         .filter(|report| report.repairs.is_none())
@@ -153,6 +154,9 @@ mod tests {
             })
         };
         let evidence = evidence([failing(1), Some(RepairStatus::default()), failing(4)]);
+        for finding in check_unreachable(&evidence) {
+            assert!(finding.advice.contains("--repair-channels=off"));
+        }
         assert_eq!(
             describe(&check_unreachable(&evidence)),
             [
