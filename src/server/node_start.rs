@@ -131,7 +131,12 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
             config.inactive_producer_timeout,
         ),
         ("--tombstone-lifetime", config.tombstone_lifetime),
-        ("--registration-retention", config.registration_retention),
+        // Members of 0.16.1 report their default of 30 days under the flag's plain name. Comparing that would make the
+        // cluster unhealthy during a rolling upgrade.
+        (
+            "the flag --registration-retention",
+            config.registration_retention,
+        ),
     ];
     settings
         .map(|(flag, value)| CommonSetting {
