@@ -759,7 +759,7 @@ pub struct ClusterStatus {
     pub feature_level: u32,
     /// All members of the cluster.
     pub members: Vec<StatusMember>,
-    /// The member's repairs of channels. `null` without `--repair-channels=on`.
+    /// The member's repairs of channels. `null` with `--repair-channels=off`.
     #[serde(default)]
     pub repairs: Option<RepairStatus>,
     /// Sentences that name the members whose repairs are off or fail. They do not affect the cluster's health.

@@ -39,6 +39,7 @@ use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 use crate::nsqd::repair::live::LiveEnvironment;
+use crate::nsqd::repair::warnings::REPAIRS_OFF_NOTICE;
 use crate::nsqd::repair::{ChannelRepair, pause_file};
 use crate::nsqd::{IdentifyResponse, TcpState};
 use crate::security::InterfaceSecurity;
@@ -360,10 +361,11 @@ fn log_summary(config: &Config, node: &NodeHandle) {
     } else {
         "a single member, not replicated".into()
     };
-    let settings = config
-        .missing_settings_advice()
-        .unwrap_or("it has the recommended settings");
-    tracing::info!("MEMBER: {} is {kind}; {settings}", config.name());
+    if config.repair_channels {
+        tracing::info!("MEMBER: {} is {kind}", config.name());
+    } else {
+        tracing::info!("MEMBER: {} is {kind}; {REPAIRS_OFF_NOTICE}", config.name());
+    }
 }
 
 fn limiter_config(

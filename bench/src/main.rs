@@ -53,7 +53,7 @@ struct Args {
         default_value = "small"
     )]
     size: Vec<RegistrySize>,
-    /// Also measure fleets of this many nsqds, and as many consumers; repairs are measured only for targets with ",--repair-channels=on"
+    /// Also measure fleets of this many nsqds, and as many consumers; repairs are not measured for targets with ",--repair-channels=off"
     #[arg(long, value_name = "N", value_delimiter = ',')]
     fleet: Vec<usize>,
     /// Also run the workloads that need a real nsqd, with this program
@@ -183,7 +183,7 @@ async fn run_scenarios(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
             for program in &args.start {
                 let mut workloads = scenario.workloads(program.kind);
                 workloads.retain(|workload| args.is_selected(workload));
-                if workloads.is_empty() || !scenario.has_required_flags(program) {
+                if workloads.is_empty() || !scenario.is_possible_with(program) {
                     continue;
                 }
                 let heading = format!("{repetition}/{}: {scenario}, {}", args.repeat, program.name);

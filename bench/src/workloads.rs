@@ -125,14 +125,10 @@ impl<'a> Scenario<'a> {
         all
     }
 
-    /// Whether the members have the flags that the scenario needs. The benchmark does not add them, because earlier
-    /// releases would not start with them.
-    pub(crate) fn has_required_flags(self, program: &TargetSpec) -> bool {
+    /// Whether the flags of the members permit the scenario.
+    pub(crate) fn is_possible_with(self, program: &TargetSpec) -> bool {
         !matches!(self, Scenario::Repairs(_))
-            || program
-                .flags
-                .iter()
-                .any(|flag| flag == repairs::REQUIRED_FLAG)
+            || program.flags.iter().all(|flag| flag != repairs::OFF_FLAG)
     }
 
     /// Returns the workloads that are possible with a program.

@@ -153,9 +153,9 @@ pub struct Config {
     pub(crate) announce_allow: Option<AnnounceAllowList>,
 
     /// create missing channels on the nsqds, through their HTTP ports. Lookups return an nsqd for a new topic only
-    /// after the topic has its channels on that nsqd. Set this flag on every member
+    /// after the topic has its channels on that nsqd. With off, channels can miss the first messages of a starting nsqd
     #[arg(long, value_name = "on|off", help_heading = REPAIR_HEADING, value_parser = parse_on_off)]
-    #[arg(default_value = "off", action = ArgAction::Set)]
+    #[arg(default_value = "on", action = ArgAction::Set)]
     pub(crate) repair_channels: bool,
     /// networks in which the member may connect to the broadcast address of an nsqd that is behind a load balancer or
     /// proxy (default: none; it connects only to the address that the nsqd connects from)
@@ -174,7 +174,7 @@ pub struct Config {
     /// how long topics and channels are kept after their last nsqd is gone; 0s keeps them
     /// indefinitely
     #[arg(long, value_name = "duration", help_heading = DATA_HEADING, value_parser = parse_duration_with_days)]
-    #[arg(default_value = "720h0m0s")]
+    #[arg(default_value = "0s")]
     pub(crate) registration_retention: Duration,
     /// existing directory for scheduled backups, which the leader writes; set it on every member
     /// (default: no scheduled backups)
@@ -213,10 +213,10 @@ pub struct Config {
     #[arg(long, value_name = "int", help_heading = LIMITS_HEADING, value_parser = parse_count)]
     pub(crate) max_request_rate_per_client: Option<u64>,
 
-    /// when an nsqd gets OK for a registration. With commit, the nsqd waits until a majority has stored the
-    /// registration. With receipt, the nsqd gets OK at once, and lookups at this member wait instead
+    /// when an nsqd gets OK for a registration. With receipt, the nsqd gets OK at once, and lookups at this member wait
+    /// instead. With commit, the nsqd waits until a majority has stored the registration
     #[arg(long, value_name = "commit|receipt", help_heading = TIMING_HEADING)]
-    #[arg(default_value = "commit")]
+    #[arg(default_value = "receipt")]
     pub(crate) nsqd_ack: NsqdAck,
     /// with --nsqd-ack=commit, speed up the start of an nsqd that has many topics and channels. Until its first PING,
     /// the nsqd does not wait when it registers a name that is already listed. It gets E_UNAVAILABLE, which nsqd

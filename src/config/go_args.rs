@@ -138,8 +138,7 @@ Run a member:
 
 For a cluster of three, run this on host1, and likewise on host2 and host3 with their names:
   raftlookupd --name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
-    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162 \\
-    --nsqd-ack=receipt --repair-channels=on
+    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162
 
 Inspect the registry:
   raftlookupd topics                list all topics

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::config::flags::{ClientAuthPolicy, Config, Source};
 use crate::config::initial_cluster::parse_member_name;
-use crate::config::nsqd_ack::NsqdAck;
 use crate::error::{Error, Result};
 use crate::logging::LogSettings;
 use crate::net::address::join_host_port;
@@ -46,22 +45,6 @@ pub struct TlsFiles {
 }
 
 impl Config {
-    /// Names the recommended settings that this member lacks. They are not the defaults, because programs rely on those.
-    pub(crate) fn missing_settings_advice(&self) -> Option<&'static str> {
-        match (self.nsqd_ack, self.repair_channels) {
-            (NsqdAck::Receipt, true) => None,
-            (NsqdAck::Receipt, false) => Some(
-                "add --repair-channels=on, or the channels of a starting nsqd can miss messages",
-            ),
-            (NsqdAck::Commit, true) => {
-                Some("add --nsqd-ack=receipt, or nsqds wait for each commit")
-            }
-            (NsqdAck::Commit, false) => Some(
-                "add --nsqd-ack=receipt and --repair-channels=on, or the channels of a starting nsqd can miss messages",
-            ),
-        }
-    }
-
     /// The configuration file that was read.
     pub(crate) fn file(&self) -> Option<&str> {
         self.config.as_deref().filter(|path| !path.is_empty())

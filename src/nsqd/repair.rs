@@ -1,4 +1,4 @@
-//! Gives the topics on nsqds their channels, with `--repair-channels=on`.
+//! Gives the topics on nsqds their channels, unless the member has `--repair-channels=off`.
 //!
 //! nsqd accepts messages before it has greeted its lookupds, and until then it creates topics without asking for their
 //! channels. The messages wait in the topic, and are lost to the other channels only when a lookup sends the first

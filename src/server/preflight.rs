@@ -30,7 +30,7 @@ pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics
     tracing::info!("{}", version::nsqlookupd_line());
     tracing::info!("{}", version::raftlookupd_line());
     if config.repair_allow.is_some() && !config.repair_channels {
-        tracing::warn!("--repair-allow has no effect without --repair-channels=on");
+        tracing::warn!("--repair-allow has no effect with --repair-channels=off");
     }
     if let Some(file) = config.file() {
         user_file::log_if_read_once("config", file.as_ref());

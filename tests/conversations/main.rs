@@ -3,8 +3,8 @@
 //! Every conversation runs against a single member, against a cluster of three, and against the real nsqlookupd if it
 //! is on `PATH` or in `NSQ_BIN_DIR`. Conversations marked `(differs)`, in which raftlookupd deliberately behaves
 //! differently, skip nsqlookupd. With three members, the nsqds of a conversation connect to one member and each HTTP
-//! request goes to the next, so the cluster must respond like one nsqlookupd without delay. With `--nsqd-ack=receipt`,
-//! that holds only at the same member, so one follower gets all requests. `CONVERSATIONS=v1-` selects
+//! request goes to the next, so the cluster must respond like one nsqlookupd without delay. That needs `--nsqd-ack=commit`.
+//! With the default settings, it holds only at the same member, so one follower gets all requests. `CONVERSATIONS=v1-` selects
 //! the files whose names contain this text.
 //!
 //! # The notation

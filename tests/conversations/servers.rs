@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
+use crate::support::member::OK_MEANS_COMMIT;
 use crate::support::{free_port, http, signal, wait_for, wait_until};
 
 /// The ports of one server, or of one member.
@@ -19,8 +20,9 @@ pub struct Ports {
 #[derive(Debug, Clone)]
 pub enum ServerKind {
     OneMember,
+    /// Three members at which `OK` means a commit, so that clients can use all of them in turn.
     ThreeMembers,
-    /// One follower of three members that have `--nsqd-ack=receipt`.
+    /// One follower of three members with the default settings.
     FollowerOnReceipt,
     /// The real nsqlookupd at this path.
     Nsqlookupd(PathBuf),
@@ -38,10 +40,10 @@ impl Servers {
         let mut cluster_flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         match server_kind {
             ServerKind::ThreeMembers => {
+                cluster_flags.extend(OK_MEANS_COMMIT);
                 return Servers::Three(Cluster::start(3, &cluster_flags), 3);
             }
             ServerKind::FollowerOnReceipt => {
-                cluster_flags.push("--nsqd-ack=receipt");
                 return Servers::Three(Cluster::start_with_leader_first(3, &cluster_flags), 1);
             }
             ServerKind::OneMember | ServerKind::Nsqlookupd(_) => {}

@@ -17,6 +17,9 @@ use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use super::{assert_contains, free_port, list_files, wait_for, wait_until};
 
+/// The flags for a test that takes `OK` for a commit. Repairs are off, because a withheld REGISTER would get an error.
+pub const OK_MEANS_COMMIT: [&str; 2] = ["--nsqd-ack=commit", "--repair-channels=off"];
+
 /// By how many the POSTs that needed a retry may outnumber those that did not. A fault or a starved machine costs one
 /// POST its first attempt, however long the interruption lasts.
 const MAX_RETRY_SURPLUS: isize = 5;

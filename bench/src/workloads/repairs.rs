@@ -24,7 +24,7 @@ use crate::targets::{Target, with_timeout};
 use nsqd::Nsqd;
 
 pub(super) const WORKLOAD: &str = "repair-fleet";
-pub(super) const REQUIRED_FLAG: &str = "--repair-channels=on";
+pub(super) const OFF_FLAG: &str = "--repair-channels=off";
 
 const TOPICS: usize = 10;
 const CHANNELS: usize = 4;

@@ -29,12 +29,11 @@ const MAX_FILE_MIB: u64 = 16;
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
 /// An nsqd asks for the channels of a topic when it gets the first message of it. What is declared here
-/// then gets that message, even if no consumer has connected yet. A starting nsqd may not ask, which only
-/// members with --repair-channels=on make up for. The names are also kept while no nsqd has them, for as
-/// long as the file declares them.
+/// then gets that message, even if no consumer has connected yet. The names are also kept while no nsqd
+/// has them, for as long as the file declares them.
 ///
-/// An nsqd that already has the topic does not ask again. It gets the channels from members that run
-/// with --repair-channels=on, or from this command with --on-nsqds.
+/// An nsqd that already has the topic does not ask again, so the members create the channels there within
+/// seconds. If they run with --repair-channels=off, only this command does that, with --on-nsqds.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -60,8 +59,8 @@ pub(crate) struct ApplyCommand {
     /// Print what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Withdraw this set's declarations of names that are no longer in the file. Nothing is deleted immediately: the
-    /// names expire after --registration-retention without an nsqd
+    /// Withdraw this set's declarations of names that are no longer in the file. Nothing is deleted, but the
+    /// names can expire again if the members have a --registration-retention
     #[arg(long)]
     prune: bool,
     /// Retry until there is a quorum, for up to this duration (10 minutes if none is given). With --on-nsqds, also wait

@@ -15,6 +15,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use crate::cli::output::{format_table, join_or, print_note, print_text};
 use crate::config::{self, Config, Invocation, Warning};
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::repair::warnings::REPAIRS_OFF_NOTICE;
 use crate::server::preflight;
 use crate::text::escape::escape;
 use crate::text::user_file;
@@ -82,6 +83,9 @@ async fn check(args: Vec<OsString>, mistakes: &mut Vec<String>) -> Result<String
     };
     let printer = tracing_subscriber::registry().with(WarningPrinter);
     preflight::check(&config).with_subscriber(printer).await?;
+    if !config.repair_channels {
+        print_warning(REPAIRS_OFF_NOTICE);
+    }
     Ok(format!("{}the configuration is valid\n", summary(&config)))
 }
 
@@ -103,10 +107,6 @@ fn summary(config: &Config) -> String {
         ["name", config.name()],
         ["initial cluster", &members],
         ["replication", &replication],
-        [
-            "settings",
-            config.missing_settings_advice().unwrap_or("as recommended"),
-        ],
         [
             "cluster secret",
             switch(config.cluster_secret_file.is_some()),

@@ -251,7 +251,7 @@ Example:
 Example:
   raftlookupd topic pin orders")]
     Pin(TopicArgs),
-    /// Unpins a topic, so that it can expire after --registration-retention
+    /// Unpins a topic, so that it can expire if the members have a --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd topic unpin orders")]
@@ -292,7 +292,7 @@ Example:
 Example:
   raftlookupd channel pin orders billing")]
     Pin(ChannelArgs),
-    /// Unpins a channel, so that it can expire after --registration-retention
+    /// Unpins a channel, so that it can expire if the members have a --registration-retention
     #[command(after_help = "\
 Example:
   raftlookupd channel unpin orders billing")]

@@ -158,7 +158,7 @@ impl OwnerState {
             tracing::warn!(
                 %producer,
                 "an nsqd spends most of its time waiting for commits, so its new topics are listed late, and \
-                 channels can miss their first messages; set --nsqd-ack=receipt"
+                 channels can miss their first messages; remove --nsqd-ack=commit"
             );
         }
     }

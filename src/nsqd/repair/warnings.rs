@@ -6,6 +6,10 @@ use raftlookupd_raft::health::CommonSetting;
 
 const STATE_SETTING: &str = "the state of repairs";
 
+/// What a member without repairs says about itself.
+pub(crate) const REPAIRS_OFF_NOTICE: &str =
+    "repairs are off, so the channels of a starting nsqd can miss messages";
+
 const OFF: &str = "off";
 const WORKING: &str = "working";
 const FAILING: &str = "failing";
@@ -38,7 +42,7 @@ pub(crate) fn repair_warnings(members: &[(String, Vec<CommonSetting>)]) -> Vec<S
     };
     let off = names_with(&[OFF]).map(|names| {
         let others = names_with(&[WORKING, FAILING]).map(|others| format!(" but on at {others}")).unwrap_or_default();
-        format!("repairs are off at {names}{others}, so the channels of a starting nsqd can miss messages: add `--repair-channels=on`")
+        format!("repairs are off at {names}{others}, so the channels of a starting nsqd can miss messages: set `--repair-channels=on`")
     });
     let failing = names_with(&[FAILING]).map(|names| {
         format!("repairs fail at {names}, so the new topics of some nsqds can miss messages: run `raftlookupd doctor`")

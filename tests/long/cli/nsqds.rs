@@ -61,7 +61,7 @@ fn the_updates_that_doctor_advises_work_as_printed() {
     let Some(program) = find_program("nsqd") else {
         return;
     };
-    let cluster = Cluster::start(3, &["--repair-channels=on"]);
+    let cluster = Cluster::start(3, &[]);
     let (ports, dir) = (cluster.http_ports(), tempfile::tempdir().unwrap());
     let gone = free_port();
     // The HTTP port of a member is no lookupd at all.

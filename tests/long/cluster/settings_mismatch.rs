@@ -29,6 +29,16 @@ fn every_member_reports_a_differing_setting_until_it_is_corrected() {
 }
 
 #[test]
+fn a_retention_that_is_left_at_one_member_is_reported() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.members[1].add_flag("--registration-retention=168h");
+    cluster.start_and_wait();
+    let expected = "--registration-retention is 0s at a, but 168h0m0s at b";
+    wait_for_complaint(&cluster.members[0], expected);
+    cluster.members[0].cli("status").expect_stdout(1, expected);
+}
+
+#[test]
 fn differing_security_settings_are_reported_while_the_cluster_stays_healthy() {
     let directory = tempfile::tempdir().unwrap();
     let files = ["a", "b"].map(|name| directory.path().join(name));

@@ -278,32 +278,22 @@ fn an_allow_list_that_excludes_another_member_gets_a_warning() {
 }
 
 #[test]
-fn the_summary_names_exactly_the_missing_settings_and_says_whether_the_member_is_replicated() {
+fn the_summary_says_whether_the_member_is_replicated() {
     let files = Files::new();
-    let [receipt, repairs] = ["--nsqd-ack=receipt", "--repair-channels=on"];
+    let summary = |flags| files.check(flags).expect_code(0).stdout;
+    assert!(summary("").contains("not replicated"));
     let cluster = "--name=a --initial-cluster=a=127.0.0.1:4162,b=127.0.0.2:4162";
-    for flags in [
-        &[][..],
-        &[receipt],
-        &[repairs, cluster],
-        &[receipt, repairs],
-    ] {
-        let summary = run_command(&mut files.command(&flags.join(" ")))
-            .expect_code(0)
-            .stdout;
-        for (flag, text) in [
-            (receipt, receipt),
-            (repairs, repairs),
-            (cluster, "not replicated"),
-        ] {
-            assert_ne!(
-                flags.contains(&flag),
-                summary.contains(text),
-                "{flags:?}: {summary}"
-            );
-        }
-    }
+    assert!(summary(cluster).contains("replicated among 2 members"));
+}
+
+#[test]
+fn only_a_member_without_repairs_gets_warnings_about_them() {
+    let files = Files::new();
     let warnings = |flags| files.check(flags).expect_code(0).stderr;
-    assert!(warnings("--repair-allow=::1").contains("no effect"));
-    assert!(!warnings("--repair-allow=::1 --repair-channels=on").contains("no effect"));
+    assert_eq!(warnings("--repair-allow=::1 --nsqd-ack=commit"), "");
+    let off = warnings("--repair-allow=::1 --repair-channels=off");
+    assert!(
+        off.contains("no effect") && off.contains("can miss messages"),
+        "{off}"
+    );
 }

@@ -215,8 +215,6 @@ fn first_and_later_members_get_the_whole_secure_configuration() {
             broadcast_address = host
             initial_cluster = "a=host1:5162,b=host5:6162,c=10.1.0.3:4162"
             data_path = "/var/lib/raftlookupd"
-            nsqd_ack = "receipt"
-            repair_channels = "on"
             peer_address = peer_address
             cluster_secret_file = "/etc/raftlookupd/cluster.secret"
             peer_tls_cert = "/etc/raftlookupd/member.crt"
@@ -501,12 +499,15 @@ fn a_new_member_does_not_repair_channels_unless_the_others_do() {
     for (args, member) in [("--add d=host4", "d"), ("--replace c=host4", "c")] {
         let dir = new_cluster();
         for name in ["a", "b", "c"].map(|member| format!("{member}/raftlookupd.toml")) {
-            let earlier = read(&dir, &name).replace("repair_channels = \"on\"\n", "");
-            write(&dir, &name, &earlier);
+            let edited = read(&dir, &name) + "repair_channels = \"off\"\n";
+            write(&dir, &name, &edited);
         }
         init(&dir, &format!("cluster {args}")).expect_code(0);
         for member in ["a", member] {
-            assert!(!read_config(&dir, member).contains_key("repair_channels"));
+            assert_eq!(
+                read_config(&dir, member)["repair_channels"].as_str(),
+                Some("off")
+            );
         }
     }
 }

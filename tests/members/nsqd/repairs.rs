@@ -18,8 +18,7 @@ const UNREACHABLE_NSQDS: &str = "nsqlookup_channel_repair_unreachable_nsqds";
 
 /// Starts a member that knows the channels `a` and `b` of `orders`.
 fn start(flags: &[&str]) -> Member {
-    let member =
-        Member::start_single(&[&["--repair-channels=on", "--nsqd-ack=receipt"], flags].concat());
+    let member = Member::start_single(flags);
     for channel in ["a", "b"] {
         member.post_with_retry(&format!("/channel/create?topic=orders&channel={channel}"));
     }
@@ -70,9 +69,36 @@ fn an_nsqd_is_listed_for_a_topic_only_once_it_is_safe_to_consume() {
 }
 
 #[test]
-fn without_the_setting_a_member_visits_no_nsqd() {
+fn a_lookup_and_a_tombstone_follow_a_withheld_register() {
+    let member = start(&[]);
+    // Nothing listens at the HTTP ports, so each topic is withheld until the visit fails.
+    let register = || {
+        let http_port = free_port();
+        let mut nsqd = FakeNsqd::announce(member.tcp_port, free_port(), http_port);
+        assert_eq!(nsqd.register("orders", "").unwrap(), "OK");
+        (nsqd, http_port)
+    };
+    // On a starved machine, the visit can take longer than a request waits.
+    wait_until("a lookup has waited for the REGISTER", || {
+        member.wait_until_lists("orders", &[]);
+        let _nsqd = register();
+        member.lists("orders", &["127.0.0.1"])
+    });
+    wait_until("a tombstone has waited for the REGISTER", || {
+        member.wait_until_lists("orders", &[]);
+        let (mut nsqd, http_port) = register();
+        member.post_with_retry(&format!(
+            "/topic/tombstone?topic=orders&node=127.0.0.1:{http_port}"
+        ));
+        nsqd.register_with_retry("orders", "a");
+        member.lists("orders", &[])
+    });
+}
+
+#[test]
+fn without_repairs_a_member_visits_no_nsqd() {
     let member = start(&["--repair-channels=off"]);
-    member.wait_for_log("a single member, not replicated; add --repair-channels=on");
+    member.wait_for_log("a single member, not replicated; repairs are off, so");
     let nsqd = ImitatedNsqd::start(&member, &["orders"]);
     member.post_with_retry("/declare?set=shop&topic=orders&channel=a");
     assert!(member.lists("orders", &["127.0.0.1"]));
@@ -360,7 +386,7 @@ fn an_allowed_broadcast_address_replaces_the_source_address_even_if_it_fails() {
 fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
     // It is no address of this machine, and a member never dials it.
     const ELSEWHERE: &str = "0.0.0.0";
-    let mut cluster = Cluster::start(2, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    let mut cluster = Cluster::start(2, &[]);
     // The registry shows the other nsqd. Without a quorum, only the member's own sessions do.
     for (tcp_port, has_quorum) in [(1, true), (2, false)] {
         let balancer = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -385,7 +411,7 @@ fn a_source_address_and_port_that_two_nsqds_share_get_no_request() {
 
 #[test]
 fn an_nsqd_on_the_members_machine_is_repaired_although_another_also_comes_from_loopback() {
-    let cluster = Cluster::start(2, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    let cluster = Cluster::start(2, &[]);
     let [member, other_member] = [&cluster.members[0], &cluster.members[1]];
     let nsqd = ImitatedNsqd::start(member, &[]);
     let mut other = FakeNsqd::announce_host(other_member.tcp_port, "host2", 4150, nsqd.http_port);
@@ -433,7 +459,7 @@ fn a_pause_may_take_longer_than_other_requests() {
 
 #[test]
 fn a_gap_is_not_closed_without_a_quorum() {
-    let mut cluster = Cluster::start(2, &["--repair-channels=on"]);
+    let mut cluster = Cluster::start(2, &[]);
     cluster.members[0].wait_for_history();
     let nsqd = ImitatedNsqd::start(&cluster.members[0], &["orders/a"]);
     nsqd.intercept(|_, _| Some((500, String::new())));
@@ -481,7 +507,7 @@ fn a_failing_nsqd_is_listed_and_forgotten_with_its_session() {
 
 #[test]
 fn a_member_with_an_old_registry_withholds_any_new_topic_but_not_the_ping_after_it() {
-    let mut cluster = Cluster::start(2, &["--repair-channels=on"]);
+    let mut cluster = Cluster::start(2, &[]);
     let announce = |member: &Member| FakeNsqd::announce(member.tcp_port, 1, free_port());
     let mut nsqd = announce(&cluster.members[0]);
     nsqd.register_with_retry("orders", "a");
@@ -508,14 +534,14 @@ fn a_member_with_an_old_registry_withholds_any_new_topic_but_not_the_ping_after_
 
 #[test]
 fn the_status_of_one_member_shows_where_repairs_are_off_or_fail() {
-    let mut cluster = Cluster::prepare(3, &["--repair-channels=on", "--nsqd-ack=receipt"]);
+    let mut cluster = Cluster::prepare(3, &[]);
     cluster.members[2].add_flag("--repair-channels=off");
     cluster.start_and_wait();
     let [asked, failing, off] = &cluster.members[..] else {
         unreachable!()
     };
-    asked.wait_for_log("members, replicated; it has the recommended settings");
-    off.wait_for_log("members, replicated; add --repair-channels=on");
+    asked.wait_for_log("members, replicated\n");
+    off.wait_for_log("members, replicated; repairs are off, so");
     let wait_for_warning = |text: String| {
         wait_until(&text, || {
             let stdout = asked.cli("status").stdout;

@@ -111,7 +111,8 @@ impl Conditions {
             has_duplicate_addresses: seed % 4 == 3,
             has_message_loss: true,
             has_slow_links: true,
-            nsqd_ack: if seed % 8 < 4 {
+            // Each mode meets all combinations of the other conditions, which repeat after four seeds.
+            nsqd_ack: if seed % 12 < 4 {
                 NsqdAck::Commit
             } else {
                 NsqdAck::Receipt

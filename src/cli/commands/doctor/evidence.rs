@@ -178,7 +178,7 @@ pub(super) struct MemberReport {
     pub(super) tcp_listen_address: Option<String>,
     /// Why nsqds do not get the channels there.
     pub(super) channels_error: Option<ChannelsError>,
-    /// `None` without `--repair-channels=on`.
+    /// `None` with `--repair-channels=off`.
     pub(super) repairs: Option<RepairStatus>,
     pub(super) refused_connections: u64,
 }

@@ -43,7 +43,7 @@ fn unused_members_note(evidence: &Evidence) -> Option<String> {
 /// Says what the members have not checked, or that repairs are off.
 fn repair_note(evidence: &Evidence) -> Option<String> {
     if !evidence.has_repairs() {
-        return Some("without --repair-channels=on at the members, channels can miss the first messages of a starting nsqd".into());
+        return Some("with --repair-channels=off at the members, channels can miss the first messages of a starting nsqd".into());
     }
     let unchecked = evidence
         .reports()
@@ -120,7 +120,7 @@ mod tests {
                 ..Evidence::default()
             })
         };
-        assert!(note(None).unwrap().contains("--repair-channels=on"));
+        assert!(note(None).unwrap().contains("--repair-channels=off"));
         assert!(note(Some(2)).unwrap().contains("2 nsqds"));
         assert_eq!(note(Some(0)), None);
     }

@@ -55,12 +55,6 @@ broadcast_address = "{host}"
 initial_cluster = "{initial_cluster}"
 data_path = "/var/lib/raftlookupd"
 {client_addresses}
-# Busy and restarting nsqds do not wait for commits.
-nsqd_ack = "receipt"
-
-# The members create the channels that nsqds lack, so they must be able to reach the nsqds' HTTP ports.
-repair_channels = "on"
-
 # The members authenticate each other, and encrypt their traffic.
 peer_address = "0.0.0.0:{peer}"
 cluster_secret_file = "/etc/raftlookupd/{SECRET}"

@@ -26,7 +26,7 @@ struct Member {
 impl Member {
     fn load(flags: &'static [&'static str], contents: &[Vec<u8>]) -> Member {
         let dir = tempfile::tempdir().unwrap();
-        let mut args = vec![OsString::from("--repair-channels=on")];
+        let mut args = Vec::<OsString>::new();
         if flags == CLIENT_FLAGS {
             args.push("--tls-client-auth-policy=require-verify".into());
         }
