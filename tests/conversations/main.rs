@@ -11,7 +11,7 @@
 //!
 //! `## ` starts a conversation, with an empty registry. `# ` starts a comment. An indented line
 //! continues the previous one, without the indentation. `flags: ...` at the top of a file sets the
-//! server's flags.
+//! server's flags. Members visit the HTTP port that an nsqd announces, so 4151 stands for a port of the test's own.
 //!
 //! | V1 | |
 //! |---|---|
@@ -77,6 +77,7 @@ use retries::Retries;
 use runner::ConversationRunner;
 use script::Script;
 use servers::{Ports, ServerKind, Servers};
+use support::nsqd::nsqd_http_port;
 
 /// How often a conversation is tried if it fails on a machine that is too slow for its timeouts.
 const MAX_ATTEMPTS: usize = 5;
@@ -198,7 +199,7 @@ fn load_scripts() -> Vec<(String, Script)> {
         let path = file.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if name.ends_with(".txt") && name.contains(&filter) {
-            let script = Script::parse(&fs::read_to_string(path).unwrap());
+            let script = Script::parse(&with_own_http_port(&fs::read_to_string(path).unwrap()));
             let script = script.unwrap_or_else(|error| panic!("{name}, {error}"));
             scripts.push((name, script));
         }
@@ -206,4 +207,19 @@ fn load_scripts() -> Vec<(String, Script)> {
     assert!(!scripts.is_empty(), "no script has {filter:?} in its name");
     scripts.sort_by(|(left, _), (right, _)| left.cmp(right));
     scripts
+}
+
+/// Replaces 4151 in the conversations that have an nsqd. Those that spell out the length of an IDENTIFY keep that port,
+/// so they must not register a topic without the channels that the registry has for it.
+fn with_own_http_port(script: &str) -> String {
+    let port = nsqd_http_port().to_string();
+    let conversations = script.split_inclusive("\n## ").map(|text| {
+        let has_nsqd = text.contains("IDENTIFY") || text.contains(" is nsqd ");
+        if has_nsqd && !text.contains(r"\0\0") {
+            text.replace("4151", &port)
+        } else {
+            text.into()
+        }
+    });
+    conversations.collect()
 }

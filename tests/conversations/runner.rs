@@ -11,6 +11,7 @@ use crate::script::{
     Step, When, encode_identify,
 };
 use crate::servers::{Ports, Process, ServerKind};
+use crate::support::nsqd::nsqd_http_port;
 use crate::support::{WAIT_TIMEOUT, back_off};
 use crate::text::{RemoteAddresses, TextPattern};
 
@@ -165,8 +166,9 @@ impl<'a> ConversationRunner<'a> {
         }
         self.connections.insert(name.into(), connection);
         if let ConnectMode::Nsqd(host) = connect_mode {
+            let http_port = nsqd_http_port();
             let body = format!(
-                r#"{{"broadcast_address":"{host}","hostname":"{host}","tcp_port":4150,"http_port":4151,"version":"1.3.0"}}"#
+                r#"{{"broadcast_address":"{host}","hostname":"{host}","tcp_port":4150,"http_port":{http_port},"version":"1.3.0"}}"#
             );
             let identify = encode_identify(body.as_bytes());
             self.send(name, &SendAction::Command(identify))?;

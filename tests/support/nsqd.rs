@@ -2,9 +2,30 @@
 
 use std::io::{ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, TcpStream};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use super::{WAIT_TIMEOUT, back_off, wait_until};
+use super::{WAIT_TIMEOUT, back_off, mock_http, wait_until};
+
+/// The HTTP port that simulated nsqds announce, at which every request gets 404. Members visit this port for their
+/// repairs, so it must not be 4151, where a developer's own nsqd may be listening.
+pub fn nsqd_http_port() -> u16 {
+    static PORT: LazyLock<u16> = LazyLock::new(|| mock_http::serve(|_, _| (404, String::new())));
+    *PORT
+}
+
+/// Returns the HTTP address of the simulated nsqd on this host.
+pub fn nsqd_http_address(host: &str) -> String {
+    format!("{host}:{}", nsqd_http_port())
+}
+
+/// Returns the target of the request that tombstones the simulated nsqd on this host.
+pub fn tombstone_target(topic: &str, host: &str) -> String {
+    format!(
+        "/topic/tombstone?topic={topic}&node={}",
+        nsqd_http_address(host)
+    )
+}
 
 /// A session of a simulated nsqd.
 pub struct FakeNsqd {
@@ -162,8 +183,9 @@ impl FakeNsqd {
 
 /// Builds the IDENTIFY of an nsqd on this host.
 pub fn identify_bytes(host: &str) -> Vec<u8> {
+    let http_port = nsqd_http_port();
     let body = format!(
-        r#"{{"broadcast_address":"{host}","hostname":"{host}","tcp_port":4150,"http_port":4151,"version":"1.3.0"}}"#
+        r#"{{"broadcast_address":"{host}","hostname":"{host}","tcp_port":4150,"http_port":{http_port},"version":"1.3.0"}}"#
     );
     let mut bytes = b"IDENTIFY\n".to_vec();
     bytes.extend_from_slice(&(body.len() as u32).to_be_bytes());

@@ -8,6 +8,7 @@ use crate::support::cli::{CommandOutput, new_token, program_command, run_command
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::nsqd::tombstone_target;
 use crate::support::{assert_contains, free_port, http, mock_http, wait_until};
 
 /// Runs `import` or `diff` between these URLs.
@@ -48,8 +49,8 @@ fn an_import_creates_missing_items_and_can_be_repeated() {
     let mut only_old = old.register_nsqd("gone", "orders", "audit");
     only_old.register_with_retry("live#ephemeral", "");
     old.post_ok("/channel/create?topic=archive&channel=reader");
-    old.post_ok("/topic/tombstone?topic=orders&node=both:4151");
-    old.post_ok("/topic/tombstone?topic=orders&node=gone:4151");
+    old.post_ok(&tombstone_target("orders", "both"));
+    old.post_ok(&tombstone_target("orders", "gone"));
     new.post_ok("/topic/create?topic=fresh");
 
     let diff = || sorted_lines(&run("diff", &from, &to, &[]).expect_code(1));

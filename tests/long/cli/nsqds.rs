@@ -6,6 +6,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
+use crate::support::nsqd::nsqd_http_address;
 use crate::support::remedies::follow_advice;
 use crate::support::{assert_contains, free_port, http, wait_until};
 
@@ -234,7 +235,10 @@ fn the_list_can_be_limited_to_one_nsqd() {
     for (query, expected) in [
         ("", [true, true]),
         ("?producer=h1:4150", [true, false]),
-        ("?producer=h2:4151", [false, true]),
+        (
+            &format!("?producer={}", nsqd_http_address("h2")),
+            [false, true],
+        ),
         ("?producer=h2:1", [false, false]),
     ] {
         let body = member.get(&format!("/nsqds{query}")).unwrap().body;

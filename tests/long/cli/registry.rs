@@ -3,6 +3,7 @@
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;
+use crate::support::nsqd::{nsqd_http_address, nsqd_http_port};
 use crate::support::wait_until;
 
 #[test]
@@ -17,7 +18,8 @@ fn commands_show_and_change_the_registry() {
     assert_eq!(stdout_of("channels orders"), "billing\n");
     for line in ["lookup orders", "nodes"] {
         let table = stdout_of(line);
-        assert!(table.contains("\nh1:4150  4151  h1 "), "{table}");
+        let row = format!("\nh1:4150  {}  h1 ", nsqd_http_port());
+        assert!(table.contains(&row), "{table}");
     }
     let found = run("lookup orders --output=json").expect_code(0).json();
     assert_eq!(found["producers"][0]["broadcast_address"], "h1");
@@ -135,7 +137,11 @@ fn an_ipv6_nsqd_is_printed_with_brackets_and_accepted_with_or_without_them() {
     for args in [&["nsqds"][..], &["nodes"], &["lookup", "orders"]] {
         assert!(stdout_of(args).contains("[fd00::7]:4150"), "{args:?}");
     }
-    for address in ["[fd00::7]:4150", "fd00::7:4150", "[fd00::7]:4151"] {
+    for address in [
+        "[fd00::7]:4150",
+        "fd00::7:4150",
+        &nsqd_http_address("[fd00::7]"),
+    ] {
         assert!(stdout_of(&["explain", "orders", address]).contains(" is listed"));
         assert!(stdout_of(&["events", "--producer", address]).contains("fd00::7"));
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::cluster::Cluster;
 use crate::support::http::read_response;
 use crate::support::member::Member;
-use crate::support::nsqd::FakeNsqd;
+use crate::support::nsqd::{FakeNsqd, tombstone_target};
 use crate::support::timing::assert_best_within;
 use crate::support::{WAIT_TIMEOUT, http, wait_for, wait_until};
 use socket2::{Domain, Socket, Type};
@@ -173,8 +173,7 @@ fn a_large_response_is_complete() {
     assert!(get("/topics").body.contains("a_new_topic"));
     let nodes = || get("/nodes").body;
     assert!(nodes().contains("a_new_topic") && !nodes().contains("true"));
-    let hidden = "/topic/tombstone?topic=a_new_topic&node=large:4151";
-    member.post_ok(hidden);
+    member.post_ok(&tombstone_target("a_new_topic", "large"));
     assert!(nodes().contains("true"));
 
     // Another request follows on the same connection.
@@ -204,8 +203,7 @@ fn a_large_lookup_is_cached_until_its_topic_changes() {
     assert_eq!(lookup().body, before.body);
     second.register_with_retry("orders", "");
     assert_eq!(lookup().json()["producers"][1]["hostname"], "second");
-    let tombstone = "/topic/tombstone?topic=orders&node=second:4151";
-    member.post_ok(tombstone);
+    member.post_ok(&tombstone_target("orders", "second"));
     assert_eq!(lookup().body, before.body);
     assert!(
         buffered_bytes(member) <= cached,

@@ -9,6 +9,7 @@ use crate::support::browser::{Browser, REMOTE_HOST};
 use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::nsqd::nsqd_http_port;
 use crate::support::wait_until;
 
 #[test]
@@ -214,8 +215,11 @@ fn addresses_that_are_not_hosts_are_shown_as_plain_text() {
                  .map((a) => `${a.href} ${a.rel}`).sort().join()";
     assert_eq!(
         browser.evaluate(links),
-        "http://[::1]:4151/stats?format=text noopener noreferrer,\
-         http://h1:4151/stats?format=text noopener noreferrer"
+        format!(
+            "http://[::1]:{port}/stats?format=text noopener noreferrer,\
+             http://h1:{port}/stats?format=text noopener noreferrer",
+            port = nsqd_http_port()
+        )
     );
     assert_eq!(
         browser.evaluate("document.querySelectorAll('main img').length"),

@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, Receiver};
 use crate::support::cli::{new_token, program_command, run_cli, run_command};
 use crate::support::member::Member;
 use crate::support::mock_http;
+use crate::support::nsqd::tombstone_target;
 
 /// A registry in which the nsqd `h` has the topic `orders`, and which records its requests.
 struct MockRegistry {
@@ -53,7 +54,7 @@ fn only_the_selected_durable_names_of_a_backup_are_imported() {
     let old = Member::start_single(&[]);
     let _nsqd = old.register_nsqd("h", "orders", "tail#ephemeral");
     old.post_with_retry("/channel/create?topic=orders&channel=billing");
-    old.post_with_retry("/topic/tombstone?topic=orders&node=h:4151");
+    old.post_with_retry(&tombstone_target("orders", "h"));
     for topic in ["orders_old", "old_orders", "order", "Orders", "mails"] {
         old.create_topic(topic);
     }

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
+use crate::support::nsqd::nsqd_http_port;
 use crate::support::update_scenario::{UpdateScenario, nsqd_info};
 use crate::support::{free_port, mock_http};
 
@@ -105,7 +106,7 @@ fn the_check_fails_until_every_nsqd_is_connected_to_every_endpoint() {
     let [a, b] = [&cluster.members[0], &cluster.members[1]];
     let nodes = json!({ "producers": [{
         "remote_address": "127.0.0.1:1", "hostname": "h1", "broadcast_address": "h1", "tcp_port": 4150,
-        "http_port": 4151, "version": "1.3.0", "tombstones": [], "topics": [],
+        "http_port": nsqd_http_port(), "version": "1.3.0", "tombstones": [], "topics": [],
     }] });
     let nsqlookupd = mock_http::serve(move |_, target| {
         if target.starts_with("/nodes") {

@@ -6,6 +6,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::member::Member;
+use crate::support::nsqd::FakeNsqd;
 use crate::support::{assert_contains, free_port, http, mock_http};
 
 /// Starts a member at which `orders/billing` is declared.
@@ -161,7 +162,7 @@ fn the_doctor_warns_of_an_undeclared_channel_that_no_nsqd_of_its_topic_has() {
 
     // An nsqd that cannot be asked may have the channel.
     member.post_ok("/channel/create?topic=orders&channel=bill");
-    let mut unreachable = member.connect_nsqd("127.0.0.1");
+    let mut unreachable = FakeNsqd::announce(member.tcp_port, free_port(), free_port());
     unreachable.register("orders", "").unwrap();
     let result = member.cli("doctor --output=json").expect_code(1).json();
     assert!(!result["warnings"].to_string().contains(KIND), "{result}");

@@ -11,6 +11,7 @@ use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::http;
 use crate::support::member::Member;
+use crate::support::nsqd::nsqd_http_port;
 use crate::support::{free_port, wait_until};
 
 /// Covers startup, elections, protocol errors and shutdown.
@@ -77,9 +78,10 @@ fn shared_log_lines_have_nsqlookupds_wording() {
             .unwrap_or(port.len());
         format!("127.0.0.1:{}", &port[..end])
     };
+    let http_port = nsqd_http_port();
     for expected in [
         "INFO: TCP: new client(ADDR)",
-        "INFO: CLIENT(ADDR): IDENTIFY Address:h1 TCP:4150 HTTP:4151 Version:1.3.0",
+        &format!("INFO: CLIENT(ADDR): IDENTIFY Address:h1 TCP:4150 HTTP:{http_port} Version:1.3.0"),
         "DEBUG: DB: client(ADDR) REGISTER category:channel key:orders subkey:billing",
         "INFO: PROTOCOL(V1): [ADDR] exiting ioloop",
         "ERROR: [ADDR] - E_INVALID invalid command BOGUS",

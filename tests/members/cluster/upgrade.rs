@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::support::cli::run_program;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::nsqd::tombstone_target;
 use crate::support::traffic::Traffic;
 use crate::support::{cli, read_all_files, wait_until};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, FORMAT_VERSION};
@@ -98,10 +99,10 @@ fn write_fixture() {
         "topic/create?topic=empty",
         "topic/create?topic=deleted",
         "topic/delete?topic=deleted",
-        "topic/tombstone?topic=orders-2&node=h1:4151",
     ] {
         member.post_ok(&format!("/{request}"));
     }
+    member.post_ok(&tombstone_target("orders-2", "h1"));
     let mut number = 30;
     wait_until("a log that is purged behind a snapshot", || {
         nsqd.register_with_retry(&format!("orders-{number}"), "billing");

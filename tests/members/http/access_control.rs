@@ -206,7 +206,7 @@ fn each_command_works_with_only_the_scopes_that_the_manual_gives_for_it() {
     assert!(run("read", &diff).stdout.contains("orders"));
     let _nsqd = follower.register_nsqd("h1", "mails", "");
     wait_until("the nsqd is hidden", || {
-        run("read,write", "tombstone mails h1:4151").code == Some(0)
+        run("read,write", "tombstone mails h1:4150").code == Some(0)
     });
     let (add, replace) = (
         "cluster add e 127.0.0.1:7 --wait",

@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
+use crate::support::nsqd::{nsqd_http_address, tombstone_target};
 use crate::support::{assert_contains, wait_until};
 
 /// Returns the metrics that a text mentions.
@@ -176,7 +177,7 @@ fn prometheus_finds_the_nsqds() {
     let member = &cluster.members[0];
     let _nsqd = member.register_nsqd("h1", "orders", "billing");
     let listed = member.get("/prometheus/targets").unwrap().json();
-    assert_eq!(listed[0]["targets"][0], "h1:4151", "{listed}");
+    assert_eq!(listed[0]["targets"][0], nsqd_http_address("h1"), "{listed}");
     let config = format!(
         "scrape_configs:\n\
          - job_name: nsqd\n  \
@@ -291,7 +292,7 @@ fn nsqds_are_counted_by_state() {
         member.get("/metrics").unwrap().metric(&name) == Some(1)
     };
     wait_until("it is listed", || counted("listed"));
-    member.post_ok("/topic/tombstone?topic=orders&node=h1:4151");
+    member.post_ok(&tombstone_target("orders", "h1"));
     wait_until("it is tombstoned", || counted("tombstoned"));
     assert!(!counted("listed"));
 }

@@ -8,6 +8,7 @@ use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::member::Member;
+use crate::support::nsqd::nsqd_http_address;
 use crate::support::timing::time_limit;
 use crate::support::watcher::Watcher;
 use crate::support::{assert_contains, wait_for, wait_until};
@@ -74,7 +75,11 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
         assert_shows_new_names(member, target, "no-quorum");
     }
     assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
-    let explained = run_cli(&[member.http_port], &["explain", "orders", "new:4151"]).stdout;
+    let explained = run_cli(
+        &[member.http_port],
+        &["explain", "orders", &nsqd_http_address("new")],
+    )
+    .stdout;
     assert!(explained.contains("waits for a quorum"), "{explained}");
     assert_eq!(member.metric("nsqlookup_pending_registrations"), 4);
     assert_eq!(member.status().unwrap()["pending_registrations"], 4);

@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use super::fault_run::{FaultRun, GapTimer, MemberPorts, SessionGuard};
 use super::history::{Read, RunTime, Write};
 use crate::support::http::{self, Response};
-use crate::support::nsqd::FakeNsqd;
+use crate::support::nsqd::{FakeNsqd, tombstone_target};
 
 /// The number of topics of each nsqd.
 pub const TOPICS_PER_NSQD: usize = 8;
@@ -233,7 +233,7 @@ impl<'a> NsqdWriter<'a> {
             return;
         }
         let name = nsqd_topic(&self.host, topic);
-        let target = format!("/topic/tombstone?topic={name}&node={}:4151", self.host);
+        let target = tombstone_target(&name, &self.host);
         if let Some(write) = post_change(self.run, self.ports, &target, false) {
             self.topics[topic] = TopicState::Tombstoned;
             self.record_write(topic, write);
