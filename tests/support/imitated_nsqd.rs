@@ -45,18 +45,23 @@ pub struct State {
 }
 
 impl ImitatedNsqd {
-    /// Starts an nsqd with these names, such as `orders` or `orders/billing`.
+    /// Starts an nsqd with these names, such as `orders` or `orders/billing`, and waits until they are committed.
     pub fn start(member: &Member, names: &[&str]) -> ImitatedNsqd {
-        ImitatedNsqd::start_at(member.tcp_port, names)
+        let nsqd = ImitatedNsqd::start_at(member.tcp_port, names);
+        member.wait_until_committed();
+        nsqd
     }
 
+    /// Like [`start`](Self::start), but only this member is sure to know the names afterwards.
     pub fn start_at(member_port: u16, names: &[&str]) -> ImitatedNsqd {
         ImitatedNsqd::start_as(member_port, None, names)
     }
 
     /// Starts another nsqd that announces this one's address, so that nobody can reach it.
     pub fn start_twin(&self, member: &Member, names: &[&str]) -> ImitatedNsqd {
-        ImitatedNsqd::start_as(member.tcp_port, Some(self), names)
+        let twin = ImitatedNsqd::start_as(member.tcp_port, Some(self), names);
+        member.wait_until_committed();
+        twin
     }
 
     fn start_as(member_port: u16, twin: Option<&ImitatedNsqd>, names: &[&str]) -> ImitatedNsqd {
@@ -113,6 +118,7 @@ impl ImitatedNsqd {
                 .keys()
                 .for_each(|channel| session.register_with_retry(name, channel));
         }
+        member.wait_until_committed();
         session
     }
 

@@ -421,6 +421,26 @@ impl Member {
         });
     }
 
+    /// Waits until every command that this member has responded to is committed, so that all members see it and it
+    /// survives a kill. By default, `OK` does not mean that. This needs a quorum, and permission to read.
+    pub fn wait_until_committed(&self) {
+        let has_none = |counts: &[&str]| {
+            // A member without repairs has no count of withheld registrations.
+            self.status().is_some_and(|status| {
+                counts
+                    .iter()
+                    .filter_map(|count| status.pointer(count))
+                    .all(|count| *count == 0)
+            })
+        };
+        // A read waits until the commands that are not withheld are either committed or pending.
+        wait_until(&format!("{} has committed all commands", self.name), || {
+            has_none(&["/repairs/withheld_registrations"])
+                && self.linearizable_topics().is_some()
+                && has_none(&["/pending_registrations", "/pending_events"])
+        });
+    }
+
     /// Waits until the cluster records changes, which begins once the leader knows that all members support that. The
     /// history then has events about the topic `marker`.
     pub fn wait_for_history(&self) {
@@ -436,10 +456,11 @@ impl Member {
         FakeNsqd::connect_and_identify(self.tcp_port, host).unwrap()
     }
 
-    /// Connects an nsqd, and registers a topic. The nsqd is listed until the session is dropped.
+    /// Connects an nsqd, registers a topic, and waits for the commit. The nsqd is listed until the session is dropped.
     pub fn register_nsqd(&self, host: &str, topic: &str, channel: &str) -> FakeNsqd {
         let mut nsqd = self.connect_nsqd(host);
         nsqd.register_with_retry(topic, channel);
+        self.wait_until_committed();
         nsqd
     }
 

@@ -106,7 +106,7 @@ impl FakeNsqd {
         self.command(&register_line(topic, channel))
     }
 
-    /// Registers until the response is `OK`.
+    /// Registers until the response is `OK`, which by default does not mean that the registration is committed.
     pub fn register_with_retry(&mut self, topic: &str, channel: &str) {
         self.command_with_retry(&register_line(topic, channel));
     }
@@ -114,7 +114,7 @@ impl FakeNsqd {
     /// Sends a command, and retries while the member has no quorum, which is not a failure on a busy machine.
     pub fn command_with_retry(&mut self, line: &str) {
         let started = Instant::now();
-        wait_until(&format!("{line} is committed"), || {
+        wait_until(&format!("{line} gets OK"), || {
             match self.command(line).unwrap().as_str() {
                 "OK" => true,
                 response => {

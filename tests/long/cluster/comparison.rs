@@ -300,7 +300,7 @@ fn inject_fault(members: &mut FaultyCluster, step: &Step) {
         }
         Step::Start(member) => members.start_member(member),
         Step::Isolate(member) => members.isolate(member),
-        Step::Commit(member) => members.cluster.members[member].wait_until_nothing_is_pending(),
+        Step::Commit(member) => members.cluster.members[member].wait_until_committed(),
         Step::LoseQuorum(member) => {
             inject_fault(members, &Step::Isolate(member));
             let port = members.cluster.members[member].http_port;

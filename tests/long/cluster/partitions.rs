@@ -109,6 +109,7 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     let mut new = members[(leader + 1) % 3].connect_nsqd("h2");
     assert_within(MAX_FAILOVER_TIME, "REGISTER", || {
         new.register_with_retry("during", "");
+        members[(leader + 1) % 3].wait_until_committed();
     });
     for _ in 0..5 {
         assert_eq!(look_up(&members[leader], "during", "h2"), Stale);
@@ -173,6 +174,7 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
         assert_responds_in_time(&faulty.cluster.members[follower], &mut nsqd, state);
         faulty.links.heal();
         nsqd.register_with_retry(&format!("after-{state}"), "");
+        faulty.cluster.members[follower].wait_until_committed();
     }
 
     for other in [leader, third] {
@@ -183,6 +185,7 @@ fn nsqd_gets_its_responses_in_time_in_every_state() {
         faulty.cluster.members[other].resume();
     }
     nsqd.register_with_retry("afterwards", "");
+    faulty.cluster.members[follower].wait_until_committed();
 
     for other in [leader, third] {
         faulty.kill(other);

@@ -18,7 +18,7 @@ fn start_far_behind(members: &mut FaultyCluster) {
         let line = |number| format!("REGISTER {topic} {page:032}{number:032}");
         large.pipeline((0..200).map(line)).unwrap();
     }
-    members.cluster.members[0].wait_until_nothing_is_pending();
+    members.cluster.members[0].wait_until_committed();
     members
         .links
         .set_links_of(2, LinkState::Narrow(100_000), LinkState::Pass);

@@ -118,6 +118,7 @@ fn a_member_whose_disk_fills_is_read_only_and_loses_nothing() {
     disk.free_space();
     wait_until_read_only_is(&member, false);
     nsqd.register_with_retry("once-more", "");
+    member.wait_until_committed();
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn cause(work: Work, cluster: &Cluster, fill_disk: impl FnOnce()) {
         let mut nsqd = leader.connect_nsqd("h2");
         nsqd.pipeline_in_windows(&lines, 1_000);
         nsqd.disconnect_with_long_timeout();
-        leader.wait_until_nothing_is_pending();
+        leader.wait_until_committed();
     };
     match work {
         Work::Checkpoint => {

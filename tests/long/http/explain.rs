@@ -54,10 +54,7 @@ fn a_producer_whose_member_is_down_is_explained() {
 #[test]
 fn without_a_quorum_no_dead_member_counts_as_connected() {
     let mut cluster = Cluster::start(3, &[]);
-    let mut at_a = cluster.members[0].connect_nsqd("h1");
-    let mut at_b = cluster.members[1].connect_nsqd("h1");
-    at_a.register_with_retry("orders", "billing");
-    at_b.register_with_retry("orders", "billing");
+    let _sessions = [0, 1].map(|at| cluster.members[at].register_nsqd("h1", "orders", "billing"));
     cluster.wait_ready();
     cluster.kill_majority();
     let port = [cluster.members[0].http_port];

@@ -43,7 +43,17 @@ fn register_topics(member: &Member) -> FakeNsqd {
     while !remaining.is_empty() {
         remaining = nsqd.pipeline_in_windows(&remaining, 200);
     }
+    // The names of a session are committed in order.
+    wait_for_commit(
+        member,
+        &format!("a_topic_with_some_name_{}", TOPIC_COUNT - 1),
+    );
     nsqd
+}
+
+/// Waits until a new topic is committed. `Member::wait_until_committed` would request a large response.
+fn wait_for_commit(member: &Member, topic: &str) {
+    member.get_with_retry(&format!("/lookup?topic={topic}&consistency=linearizable"));
 }
 
 /// Sends a request. [`read_response`] reads the response, if it is read at all.
@@ -104,7 +114,9 @@ fn slow_readers_do_not_delay_others() {
             assert_eq!(found.json()["producers"][0]["hostname"], "large");
             let channels = get("/channels?topic=a_topic_with_some_name_8");
             assert_eq!(channels.body, r#"{"channels":["channel"]}"#);
-            nsqd.register_with_retry(&format!("new{round}"), "");
+            let topic = format!("new{round}");
+            nsqd.register_with_retry(&topic, "");
+            wait_for_commit(member, &topic);
             started.elapsed()
         });
     }
@@ -192,8 +204,7 @@ fn a_large_lookup_is_cached_until_its_topic_changes() {
     let mut first = member.connect_nsqd("first");
     let line = |number| format!("REGISTER orders channel{number}");
     first.pipeline((0..CHANNEL_COUNT).map(line)).unwrap();
-    // The names of a session are committed in order.
-    first.register_with_retry("orders", "last");
+    member.wait_until_committed();
     let lookup = || member.get_with_retry("/lookup?topic=orders&consistency=linearizable");
     let before = lookup();
     let cached = member.metric("nsqlookup_http_cache_bytes");
@@ -202,6 +213,7 @@ fn a_large_lookup_is_cached_until_its_topic_changes() {
     let mut second = member.register_nsqd("second", "mails", "");
     assert_eq!(lookup().body, before.body);
     second.register_with_retry("orders", "");
+    member.wait_until_committed();
     assert_eq!(lookup().json()["producers"][1]["hostname"], "second");
     member.post_ok(&tombstone_target("orders", "second"));
     assert_eq!(lookup().body, before.body);

@@ -102,9 +102,8 @@ fn the_ui_marks_pending_nsqds_in_every_view() {
         return;
     };
     let mut cluster = Cluster::start(3, &[]);
-    let [mut h1, mut h2] = ["h1", "h2"].map(|host| cluster.members[0].connect_nsqd(host));
-    h1.register_with_retry("orders", "");
-    h2.register_with_retry("orders", "");
+    let [_h1, mut h2] =
+        ["h1", "h2"].map(|host| cluster.members[0].register_nsqd(host, "orders", ""));
     cluster.kill_majority();
     // h1 is committed, h2 has a pending topic, and nothing of h3 is committed.
     let mut h3 = cluster.members[0].connect_nsqd("h3");
@@ -240,7 +239,8 @@ fn the_ui_prompts_for_a_token() {
     let mut member = Member::single(&[&format!("--auth-file={}", file.display())]);
     member.start();
     member.get_with_retry("/readyz");
-    let _nsqd = member.register_nsqd("h1", "orders", "billing");
+    let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_with_retry("orders", "billing");
     let url = ui_url(&member, "#/topics/orders");
     browser.open(&url.replace("127.0.0.1", REMOTE_HOST));
     browser.wait_for_texts(&["Sign in", "This connection is not encrypted."]);

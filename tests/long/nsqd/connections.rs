@@ -48,9 +48,11 @@ fn two_nsqds_with_one_address_are_listed_with_the_topics_of_both() {
         for nsqd in [&mut one, &mut other] {
             assert_eq!(nsqd.command("PING").unwrap(), "OK");
         }
+        cluster.members[0].wait_until_committed();
         assert_all_members_list(&cluster, "orders", &["h1"]);
         assert_all_members_list(&cluster, "mails", &["h1"]);
         [&mut one, &mut other][round % 2].command_with_retry("UNREGISTER orders");
+        cluster.members[0].wait_until_committed();
         // A session that has not registered the topic cannot remove it.
         let expected: &[&str] = if round % 2 == 0 { &[] } else { &["h1"] };
         assert_all_members_list(&cluster, "orders", expected);
@@ -159,6 +161,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     cluster.members[1].start_and_wait();
     cluster.members[1].wait_until_lists("own0", &["h1"]);
     nsqd.register_with_retry("after", "");
+    cluster.members[0].wait_until_committed();
     let topics = cluster.members[1].get("/topics").unwrap().json();
     let topics = topics["topics"].as_array().unwrap().len();
     // Only the registrations that were in a batch when the connection ended are recorded.

@@ -53,6 +53,7 @@ fn the_nsqds_of_an_absent_member_are_hidden_until_it_returns() {
     for number in 0..20 {
         nsqd.register_with_retry(&format!("t{number}"), "");
     }
+    cluster.members[away].wait_until_committed();
     let pinged = wait_for("the nsqd is active", || {
         let pinged = Instant::now();
         assert_eq!(nsqd.command("PING").unwrap(), "OK");
@@ -132,6 +133,7 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     cluster.members[1].start();
     cluster.members[1].wait_until_lists("later", &["h1"]);
     nsqd.register_with_retry("after", "");
+    cluster.members[0].wait_until_committed();
     let topics = cluster.members[0].get("/topics").unwrap();
     assert_eq!(
         topics.body, r#"{"topics":["after","later","orders"]}"#,

@@ -30,8 +30,7 @@ fn log_position(cluster: &Cluster, member: usize) -> LogPosition {
     cluster
         .members
         .iter()
-        .for_each(Member::wait_until_nothing_is_pending);
-    // A read also waits for the commands that got `OK` on receipt.
+        .for_each(Member::wait_until_committed);
     cluster.wait_ready();
     let status = cluster.members[member].status().unwrap();
     LogPosition {

@@ -15,6 +15,7 @@ fn announce(members: &[Member], tcp_port: u16, http_port: u16) -> Vec<FakeNsqd> 
     let sessions = members.iter().map(|member| {
         let mut nsqd = FakeNsqd::announce(member.tcp_port, tcp_port, http_port);
         nsqd.register_with_retry("orders", "billing");
+        member.wait_until_committed();
         nsqd
     });
     sessions.collect()

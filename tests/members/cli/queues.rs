@@ -100,6 +100,8 @@ fn a_gap_is_shown_until_it_is_closed() {
     let [lacking, complete] = ["orders/tail#ephemeral", "orders/billing"]
         .map(|name| ImitatedNsqd::start(&member, &[name]));
     let gaps = || {
+        // The metrics do not wait for the commands that got `OK`.
+        member.wait_until_committed();
         let page = member.get_with_retry("/metrics");
         ["starting", "running"]
             .iter()

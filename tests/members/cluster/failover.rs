@@ -40,6 +40,7 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
     let mut writer = cluster.members[survivor].connect_nsqd("h2");
     assert_eq!(cluster.members[leader].terminate(), Some(0));
     writer.register_with_retry("mails", "");
+    cluster.members[survivor].wait_until_committed();
     assert_eq!(
         cluster.members[survivor].linearizable_lookup("orders"),
         ["h1"]

@@ -204,7 +204,8 @@ fn each_command_works_with_only_the_scopes_that_the_manual_gives_for_it() {
     }
     let diff = format!("diff --from=127.0.0.1:{from} --to=127.0.0.1:{to}");
     assert!(run("read", &diff).stdout.contains("orders"));
-    let _nsqd = follower.register_nsqd("h1", "mails", "");
+    let mut nsqd = follower.connect_nsqd("h1");
+    nsqd.register_with_retry("mails", "");
     wait_until("the nsqd is hidden", || {
         run("read,write", "tombstone mails h1:4150").code == Some(0)
     });

@@ -68,6 +68,7 @@ fn other_clients_are_served_during_a_flood_from_one_address() {
         nsqd.register_with_retry("orders", "billing");
         assert_eq!(member.get("/lookup?topic=orders").unwrap().status, 200);
     }
+    member.wait_until_committed();
     assert_eq!(member.lookup("orders").unwrap().len(), 21);
     assert_eq!(early.command("PING").unwrap(), "OK");
     // Peers still reach the flooded member, also after a restart.

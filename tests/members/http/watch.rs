@@ -91,6 +91,7 @@ fn a_stream_ends_if_its_client_disconnects_before_a_large_event() {
     for line in nsqd.pipeline_in_windows(&Vec::from_iter(lines), 100) {
         nsqd.command_with_retry(&line);
     }
+    member.wait_until_committed();
     // Use several streams, because a stream may not have noticed the change yet.
     let streams: Vec<TcpStream> = (0..5)
         .map(|_| open_watch_stream(member.http_port, "orders").into_inner())

@@ -431,7 +431,7 @@ fn a_predecessor_from_before_a_restart_is_not_taken_for_a_second_nsqd() {
     let http_port = http.local_addr().unwrap().port();
     let mut old = FakeNsqd::announce_host(member.tcp_port, "old", 4150, http_port);
     old.register_with_retry("orders", "a");
-    member.wait_until_lists("orders", &["old"]);
+    member.wait_until_committed();
     member.kill();
     member.start_and_wait();
     let mut new = FakeNsqd::announce_host(member.tcp_port, "new", 4150, http_port);

@@ -44,6 +44,7 @@ fn many_topics_of_an_nsqd_are_registered_quickly() {
         // Commands that time out on a busy machine are still recorded.
         nsqd.pipeline_in_windows(&lines, 200);
         nsqd.register_with_retry(&format!("t{}", count - 1), "c");
+        cluster.members[0].wait_until_committed();
         let response = assert_within(Duration::from_millis(100), "the first PING", || {
             nsqd.command("PING").unwrap()
         });
@@ -87,14 +88,11 @@ fn requests_with_oversized_names_add_no_log_entries() {
 #[test]
 fn an_nsqd_at_all_members_is_one_producer() {
     let cluster = Cluster::start(3, &[]);
-    let mut sessions: Vec<_> = cluster
+    let sessions: Vec<_> = cluster
         .members
         .iter()
-        .map(|member| member.connect_nsqd("h1"))
+        .map(|member| member.register_nsqd("h1", "orders", ""))
         .collect();
-    for session in &mut sessions {
-        session.register_with_retry("orders", "");
-    }
     for member in &cluster.members {
         assert_eq!(member.linearizable_lookup("orders"), ["h1"]);
     }
@@ -128,6 +126,7 @@ fn a_channel_can_be_deleted_once_at_each_member() {
     }
     // A recreated channel can be deleted again.
     nsqd.register_with_retry("orders", "billing");
+    cluster.members[2].wait_until_committed();
     for member in &cluster.members {
         assert_eq!(delete(member, "billing"), ok(), "{}", member.name);
     }
@@ -140,6 +139,7 @@ fn an_inherited_claim_that_is_not_repeated_is_released_at_the_first_ping() {
     let mut cluster = Cluster::start(3, &[]);
     let mut nsqd = cluster.members[0].register_nsqd("h1", "kept", "");
     nsqd.register_with_retry("dropped", "");
+    cluster.members[0].wait_until_committed();
     cluster.members[0].restart_and_wait();
 
     let mut nsqd = cluster.members[0].register_nsqd("h1", "kept", "");
