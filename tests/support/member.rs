@@ -20,6 +20,11 @@ use super::{assert_contains, free_port, list_files, wait_for, wait_until};
 /// The flags for a test that takes `OK` for a commit. Repairs are off, because a withheld REGISTER would get an error.
 pub const OK_MEANS_COMMIT: [&str; 2] = ["--nsqd-ack=commit", "--repair-channels=off"];
 
+/// Returns these flags together with [`OK_MEANS_COMMIT`].
+pub fn with_commit<'a>(flags: &[&'a str]) -> Vec<&'a str> {
+    [&OK_MEANS_COMMIT, flags].concat()
+}
+
 /// By how many the POSTs that needed a retry may outnumber those that did not. A fault or a starved machine costs one
 /// POST its first attempt, however long the interruption lasts.
 const MAX_RETRY_SURPLUS: isize = 5;

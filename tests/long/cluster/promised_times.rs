@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
+use crate::support::member::with_commit;
 use crate::support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, MAX_PING_TIME, assert_best_within};
 
 /// The time from the death of the leader until a write succeeds. The election starts after 430 ms.
@@ -27,7 +28,8 @@ fn writes_resume_when_the_leader_is_killed() {
 #[test]
 fn writes_resume_when_the_leader_stops_gracefully() {
     assert_best_within(MAX_HANDOVER_TIME, || {
-        let mut cluster = Cluster::start_with_leader_first(3, &[DEFAULT_ELECTION_TIMEOUT_FLAG]);
+        let flags = with_commit(&[DEFAULT_ELECTION_TIMEOUT_FLAG]);
+        let mut cluster = Cluster::start_with_leader_first(3, &flags);
         let mut nsqds = [0, 1].map(|at| cluster.members[at].connect_nsqd(&format!("h{at}")));
         nsqds[0].register_with_retry("orders", "");
         // A leader that was elected within the last 400 ms waits for the end of its own lease before it hands over.

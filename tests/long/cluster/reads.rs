@@ -4,7 +4,7 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::faults::FaultyCluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, with_commit};
 use crate::support::proxy::LinkState;
 use crate::support::timing::DEFAULT_ELECTION_TIMEOUT_FLAG;
 use crate::support::wait_until;
@@ -56,7 +56,7 @@ fn a_member_that_is_catching_up_serves_its_older_registry_but_is_not_ready() {
 
 const LEASED_READS_METRIC: &str = "nsqlookup_raft_leased_reads_total";
 
-/// Repeats a REGISTER, which only needs a read, until the member has served one under a lease.
+/// Repeats a REGISTER, which with `commit` only needs a read, until the member has served one under a lease.
 fn read_under_a_lease(member: &Member) {
     let mut nsqd = member.connect_nsqd(&member.name);
     wait_until(&format!("{} holds a lease", member.name), || {
@@ -70,7 +70,7 @@ fn read_under_a_lease(member: &Member) {
 #[ignore = "depends on the speed of the machine: run tests/scripts/timed"]
 fn leaders_and_followers_hold_leases_in_clusters_of_three_and_five() {
     for members in [3, 5] {
-        let cluster = Cluster::start(members, &["--read-lease=on"]);
+        let cluster = Cluster::start(members, &with_commit(&["--read-lease=on"]));
         cluster.members.iter().for_each(read_under_a_lease);
     }
 }

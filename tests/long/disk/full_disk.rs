@@ -9,7 +9,7 @@ use raftlookupd_test_kit::small_disk::SmallDisk;
 
 use crate::support::cli::{run_cli, run_cluster_command};
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, with_commit};
 use crate::support::{wait_for, wait_until};
 
 fn mount_or_skip() -> Option<SmallDisk> {
@@ -175,7 +175,8 @@ fn a_member_whose_own_log_fills_its_disk_purges_it() {
     let Some(disk) = mount_or_skip() else {
         return;
     };
-    let mut member = Member::single(&["--snapshot-count=1000000"]);
+    // On receipt, an UNREGISTER could cancel its REGISTER before that is in the log.
+    let mut member = Member::single(&with_commit(&["--snapshot-count=1000000"]));
     member.data_path = disk.dir.join("data");
     member.start_and_wait();
     let mut nsqd = member.connect_nsqd("h1");

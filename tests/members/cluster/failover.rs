@@ -7,13 +7,18 @@ use std::time::{Duration, Instant};
 use raftlookupd_test_kit::sample;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, with_commit};
 use crate::support::{http, wait_until};
+
+/// Starts three members for the tests that take `OK` for a commit.
+fn start_with_commit(flags: &[&str]) -> Cluster {
+    Cluster::start(3, &with_commit(flags))
+}
 
 #[test]
 fn the_registry_survives_the_death_of_all_members_sampled() {
     let topics = sample::count(10, 50);
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_with_commit(&[]);
     let mut nsqd = cluster.members[1].connect_nsqd("h1");
     for number in 0..topics {
         nsqd.register_with_retry(&format!("t{number}"), "billing");
@@ -49,7 +54,7 @@ fn a_graceful_stop_of_the_leader_detaches_nothing() {
 
 #[test]
 fn a_member_that_lost_its_disk_rejoins_as_a_new_one() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count=40"]);
+    let mut cluster = start_with_commit(&["--snapshot-count=40"]);
     let lost = (cluster.leader() + 1) % 3;
     let present = (lost + 1) % 3;
     let old_id = cluster.members[lost].status_field("id");
@@ -164,7 +169,7 @@ fn a_snapshot_ends_the_sessions_of_a_follower_that_has_missed_a_deletion() {
 
 #[test]
 fn without_a_quorum_the_local_registry_confirms_nothing() {
-    let cluster = Cluster::start(3, &["--nsqd-ack=commit"]);
+    let cluster = start_with_commit(&[]);
     let (member, others) = cluster.members.split_first().unwrap();
     let mut nsqd = member.register_nsqd("h1", "orders", "");
     // The first PING ends the start of the nsqd, during which a REGISTER may be deferred.

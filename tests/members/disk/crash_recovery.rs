@@ -1,5 +1,5 @@
 //! Kills a member with SIGKILL at random moments, while it starts and while it writes. No start may be
-//! refused, and nothing acknowledged may be lost. `KILLS` sets how often each test kills.
+//! refused, and nothing that was acknowledged with `--nsqd-ack=commit` may be lost. `KILLS` sets how often each test kills.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -9,7 +9,7 @@ use raftlookupd_test_kit::sample;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::support::member::Member;
+use crate::support::member::{Member, with_commit};
 use crate::support::nsqd::FakeNsqd;
 
 /// Kills during a start for each start that is allowed to complete.
@@ -38,7 +38,7 @@ struct Victim {
 impl Victim {
     fn new(seed: u64) -> Victim {
         Victim {
-            member: Member::single(&["--snapshot-count=200"]),
+            member: Member::single(&with_commit(&["--snapshot-count=200"])),
             rng: StdRng::seed_from_u64(seed),
             acknowledged: BTreeMap::new(),
         }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, with_commit};
 use crate::support::strace::{can_trace, read_trace, strace_prelude};
 use crate::support::{read_all_files, wait_until};
 
-/// Starts a member and registers 200 topics.
+/// Starts a member and registers 200 topics. Each gets a log entry of its own, because its `OK` waits for the commit.
 fn start_with_topics(snapshot_count: &str) -> Cluster {
-    let cluster = Cluster::start(1, &[snapshot_count]);
+    let cluster = Cluster::start(1, &with_commit(&[snapshot_count]));
     let mut nsqd = cluster.members[0].connect_nsqd("h1");
     for number in 0..200 {
         nsqd.register_with_retry(&format!("t{number}"), "");

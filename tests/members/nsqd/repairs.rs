@@ -507,7 +507,8 @@ fn a_failing_nsqd_is_listed_and_forgotten_with_its_session() {
 
 #[test]
 fn a_member_with_an_old_registry_withholds_any_new_topic_but_not_the_ping_after_it() {
-    let mut cluster = Cluster::start(2, &[]);
+    // Only with `commit` does the response show that a REGISTER is withheld.
+    let mut cluster = Cluster::start(2, &["--nsqd-ack=commit"]);
     let announce = |member: &Member| FakeNsqd::announce(member.tcp_port, 1, free_port());
     let mut nsqd = announce(&cluster.members[0]);
     nsqd.register_with_retry("orders", "a");
