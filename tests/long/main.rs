@@ -2,14 +2,15 @@
 //! with `tests/run long`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
-/// Defines the tests `commit::NAME` and `receipt::NAME` for each function, which takes the flag that sets the mode.
+/// Defines the tests `commit::NAME` and `receipt::NAME` for each function, which takes the flags of the mode.
+/// `receipt` has the defaults, so it also has repairs.
 macro_rules! test_in_both_modes {
     ($($name:ident),+ $(,)?) => {
         mod commit {
-            $(#[test] fn $name() { super::$name("--nsqd-ack=commit"); })+
+            $(#[test] fn $name() { super::$name(&crate::support::member::OK_MEANS_COMMIT); })+
         }
         mod receipt {
-            $(#[test] fn $name() { super::$name("--nsqd-ack=receipt"); })+
+            $(#[test] fn $name() { super::$name(&[]); })+
         }
     };
 }

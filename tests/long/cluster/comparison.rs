@@ -358,11 +358,9 @@ fn find_violations(
 }
 
 /// Plays a history, and checks the rules after each step.
-fn play(ack_flag: &str, mut next_step: impl FnMut(&Model) -> Option<Step>) {
-    // The members have either the defaults, or both settings that `init` writes.
-    let repair_flag = format!("--repair-channels={}", ack_flag.ends_with("receipt"));
+fn play(mode_flags: &[&str], mut next_step: impl FnMut(&Model) -> Option<Step>) {
     let mut members =
-        FaultyCluster::start(&[DEFAULT_ELECTION_TIMEOUT_FLAG, ack_flag, &repair_flag]);
+        FaultyCluster::start(&[&[DEFAULT_ELECTION_TIMEOUT_FLAG], mode_flags].concat());
     let (mut model, mut sessions) = (Model::default(), Sessions::default());
     let mut reference = find_program("nsqlookupd").map(|program| Nsqlookupds {
         program,
@@ -404,25 +402,25 @@ fn play(ack_flag: &str, mut next_step: impl FnMut(&Model) -> Option<Step>) {
     }
 }
 
-fn consumers_are_never_worse_off_than_with_nsqlookupd(ack_flag: &str) {
+fn consumers_are_never_worse_off_than_with_nsqlookupd(mode_flags: &[&str]) {
     let seeds = std::env::var("COMPARISON_SEEDS").map_or(1, |count| count.parse().unwrap());
     for seed in 1..=seeds {
         println!("seed {seed}");
         let (mut rng, mut steps) = (StdRng::seed_from_u64(seed), 0..STEP_COUNT);
-        play(ack_flag, |model| {
+        play(mode_flags, |model| {
             steps.next().map(|_| model.random_step(&mut rng))
         });
     }
 }
 
-fn play_steps<const N: usize>(ack_flag: &str, steps: [Step; N]) {
+fn play_steps<const N: usize>(mode_flags: &[&str], steps: [Step; N]) {
     let mut steps = steps.into_iter();
-    play(ack_flag, |_| steps.next());
+    play(mode_flags, |_| steps.next());
 }
 
-fn a_member_without_a_quorum_follows_the_rules(ack_flag: &str) {
+fn a_member_without_a_quorum_follows_the_rules(mode_flags: &[&str]) {
     play_steps(
-        ack_flag,
+        mode_flags,
         [
             Step::StartNsqd("h1", vec![0], "orders"),
             Step::StartNsqd("h2", vec![0], "orders"),
@@ -440,9 +438,9 @@ fn a_member_without_a_quorum_follows_the_rules(ack_flag: &str) {
     );
 }
 
-fn members_follow_the_rules_while_another_one_is_away(ack_flag: &str) {
+fn members_follow_the_rules_while_another_one_is_away(mode_flags: &[&str]) {
     play_steps(
-        ack_flag,
+        mode_flags,
         [
             Step::StartNsqd("h1", vec![0, 2], "orders"),
             Step::Kill(2),
@@ -453,9 +451,9 @@ fn members_follow_the_rules_while_another_one_is_away(ack_flag: &str) {
     );
 }
 
-fn an_nsqd_that_stopped_during_an_outage_stays_unlisted(ack_flag: &str) {
+fn an_nsqd_that_stopped_during_an_outage_stays_unlisted(mode_flags: &[&str]) {
     play_steps(
-        ack_flag,
+        mode_flags,
         [
             Step::StartNsqd("h1", vec![0, 1, 2], "orders"),
             Step::Commit(0),
@@ -471,9 +469,9 @@ fn an_nsqd_that_stopped_during_an_outage_stays_unlisted(ack_flag: &str) {
     );
 }
 
-fn a_member_without_a_registry_follows_the_rules(ack_flag: &str) {
+fn a_member_without_a_registry_follows_the_rules(mode_flags: &[&str]) {
     play_steps(
-        ack_flag,
+        mode_flags,
         [
             Step::Kill(2),
             Step::Wipe(1),

@@ -22,8 +22,8 @@ fn apply_everywhere(cluster: &Cluster, target: &str) {
     cluster.wait_ready();
 }
 
-fn assert_all_messages_arrive_after(ack_flag: &str, outage: impl FnOnce(&mut [Member])) {
-    let mut cluster = Cluster::start(3, &[ack_flag]);
+fn assert_all_messages_arrive_after(mode_flags: &[&str], outage: impl FnOnce(&mut [Member])) {
+    let mut cluster = Cluster::start(3, mode_flags);
     for channel in CHANNELS {
         let target = format!("/channel/create?topic=orders&channel={channel}");
         apply_everywhere(&cluster, &target);
@@ -102,32 +102,32 @@ fn consume_without_nsq(running: &[&Member]) {
     }
 }
 
-fn messages_arrive_if_one_of_three_members_is_down(ack_flag: &str) {
-    assert_all_messages_arrive_after(ack_flag, |members| members[0].kill());
+fn messages_arrive_if_one_of_three_members_is_down(mode_flags: &[&str]) {
+    assert_all_messages_arrive_after(mode_flags, |members| members[0].kill());
 }
 
-fn messages_arrive_if_two_of_three_members_are_down(ack_flag: &str) {
-    assert_all_messages_arrive_after(ack_flag, |members| {
+fn messages_arrive_if_two_of_three_members_are_down(mode_flags: &[&str]) {
+    assert_all_messages_arrive_after(mode_flags, |members| {
         members[..2].iter_mut().for_each(Member::kill);
     });
 }
 
-fn messages_arrive_after_all_members_have_restarted(ack_flag: &str) {
-    assert_all_messages_arrive_after(ack_flag, |members| {
+fn messages_arrive_after_all_members_have_restarted(mode_flags: &[&str]) {
+    assert_all_messages_arrive_after(mode_flags, |members| {
         members.iter_mut().for_each(Member::kill);
         members.iter_mut().for_each(Member::start);
     });
 }
 
-fn messages_arrive_if_all_members_lost_power_and_one_returns(ack_flag: &str) {
-    assert_all_messages_arrive_after(ack_flag, |members| {
+fn messages_arrive_if_all_members_lost_power_and_one_returns(mode_flags: &[&str]) {
+    assert_all_messages_arrive_after(mode_flags, |members| {
         members.iter_mut().for_each(Member::kill);
         members[0].start();
     });
 }
 
-fn messages_arrive_if_all_disks_are_almost_full(ack_flag: &str) {
-    assert_all_messages_arrive_after(ack_flag, |members| {
+fn messages_arrive_if_all_disks_are_almost_full(mode_flags: &[&str]) {
+    assert_all_messages_arrive_after(mode_flags, |members| {
         let free = members[0].status().unwrap()["disk_free_bytes"]
             .as_u64()
             .unwrap();

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, OK_MEANS_COMMIT};
 use crate::support::nsqd::FakeNsqd;
 
 const NSQD_COUNT: usize = 200;
@@ -88,9 +88,9 @@ fn register(nsqds: &mut [FakeNsqd], topics: usize) -> u64 {
     retries.into_inner()
 }
 
-fn repeated_claims_are_not_logged(ack_flag: &str) {
+fn repeated_claims_are_not_logged(mode_flags: &[&str]) {
     let topics = std::env::var("STORM_TOPICS").map_or(10, |topics| topics.parse().unwrap());
-    let mut cluster = Cluster::start(3, &[ack_flag]);
+    let mut cluster = Cluster::start(3, mode_flags);
     let restarted = (cluster.leader() + 1) % 3;
     let present = (restarted + 1) % 3;
     let mut nsqds = connect(cluster.members[restarted].tcp_port);
@@ -122,11 +122,11 @@ fn repeated_claims_are_not_logged(ack_flag: &str) {
     let elections = repeated.term - attached.term;
     let entries = repeated.index - attached.index;
     let events = repeated.events - attached.events;
-    let is_small = if ack_flag.ends_with("receipt") {
+    let is_small = if mode_flags == OK_MEANS_COMMIT {
+        entries <= elections + retries
+    } else {
         // Each batch has one claim, which confirms the others.
         events <= entries + retries
-    } else {
-        entries <= elections + retries
     };
     assert!(
         is_small,

@@ -7,11 +7,9 @@ use crate::support::faults::FaultyCluster;
 use crate::support::proxy::LinkState;
 use crate::support::{assert_contains, wait_for, wait_until};
 
-const FLAGS: [&str; 1] = ["--nsqd-ack=receipt"];
-
 #[test]
 fn a_request_that_cannot_wait_for_the_commit_shows_the_command_as_pending() {
-    let cluster = Cluster::start(3, &FLAGS);
+    let cluster = Cluster::start(3, &[]);
     let (member, others) = cluster.members.split_first().unwrap();
     let mut nsqd = member.register_nsqd("h1", "orders", "");
     member.wait_for_log("acknowledging registrations on receipt");
@@ -35,7 +33,7 @@ fn a_request_that_cannot_wait_for_the_commit_shows_the_command_as_pending() {
 fn a_graceful_stop_commits_what_got_ok() {
     const CHANNELS: usize = 300;
     wait_until("all channels survive the stop", || {
-        let mut cluster = Cluster::start_with_leader_first(3, &FLAGS);
+        let mut cluster = Cluster::start_with_leader_first(3, &[]);
         let mut nsqd = cluster.members[2].register_nsqd("h1", "orders", "");
         cluster.members[0].wait_until_lists("orders", &["h1"]);
         // The paused leader keeps the commands in the follower's queue until that follower is stopping.
@@ -63,7 +61,7 @@ fn a_graceful_stop_commits_what_got_ok() {
 
 #[test]
 fn a_deletion_waits_for_a_register_at_another_member_unless_that_member_is_down() {
-    let members = FaultyCluster::start(&FLAGS);
+    let members = FaultyCluster::start(&[]);
     let leader = members.cluster.leader();
     let follower = (leader + 1) % 3;
     let [near, distant] = [leader, follower].map(|index| &members.cluster.members[index]);
@@ -92,7 +90,7 @@ fn a_deletion_waits_for_a_register_at_another_member_unless_that_member_is_down(
 
 #[test]
 fn a_client_that_runs_ahead_of_the_cluster_is_not_read_from() {
-    let cluster = Cluster::start(2, &FLAGS);
+    let cluster = Cluster::start(2, &[]);
     let mut nsqd = cluster.members[0].register_nsqd("h1", "orders", "");
     cluster.members[1].pause();
     let lines = (0..2_000).map(|number| format!("REGISTER orders {number:064}"));
