@@ -5,6 +5,8 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use super::faults::workload::NSQD_COMMAND_TIMEOUT;
+use super::timing::assert_within;
 use super::{WAIT_TIMEOUT, back_off, mock_http, wait_until};
 
 /// The HTTP port that simulated nsqds announce, at which every request gets 404. Members visit this port for their
@@ -126,11 +128,24 @@ impl FakeNsqd {
         });
     }
 
-    /// Sends a REGISTER that the member must not be able to commit.
+    /// Sends a REGISTER to a member that must already know that it cannot commit it.
     #[track_caller]
     pub fn register_unavailable(&mut self, topic: &str, channel: &str) {
         let response = self.register(topic, channel).unwrap();
         assert!(response.starts_with("E_UNAVAILABLE"), "{response}");
+    }
+
+    /// Repeats a REGISTER until the member knows that it cannot commit it. Until then, the response is `OK` by default.
+    /// Every response must come before nsqd would give up.
+    pub fn register_until_unavailable(&mut self, topic: &str, channel: &str) {
+        let line = register_line(topic, channel);
+        wait_until(&format!("{line} gets E_UNAVAILABLE"), || {
+            let response =
+                assert_within(NSQD_COMMAND_TIMEOUT, &line, || self.command(&line).unwrap());
+            let is_unavailable = response.starts_with("E_UNAVAILABLE");
+            assert!(is_unavailable || response == "OK", "{response}");
+            is_unavailable
+        });
     }
 
     /// Sends all commands at once, and returns those that got `E_UNAVAILABLE` instead of `OK`.

@@ -124,7 +124,7 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
     });
     let refused = members[leader].post("/topic/create?topic=refused").unwrap();
     assert_eq!(refused.status, 503, "{}", refused.body);
-    old.register_unavailable("later", "");
+    old.register_until_unavailable("later", "");
 
     faulty.links.heal();
     wait_until("it is back, and records what it could not before", || {
@@ -140,6 +140,8 @@ fn an_isolated_leader_reports_no_quorum_and_the_others_continue() {
 /// Asserts that this member responds to every command in time, and to PING immediately.
 #[track_caller]
 fn assert_responds_in_time(member: &Member, established: &mut FakeNsqd, state: &str) {
+    // On receipt, a member responds with `OK` until it has noticed the outage.
+    let may_acknowledge = !member.args.iter().any(|flag| flag == "--nsqd-ack=commit");
     let command = |limit, nsqd: &mut FakeNsqd, line: &str| {
         assert_within(limit, &format!("{line}, {state}"), || {
             nsqd.command(line).unwrap()
@@ -153,7 +155,10 @@ fn assert_responds_in_time(member: &Member, established: &mut FakeNsqd, state: &
             format!("UNREGISTER new{number} billing"),
         ] {
             let response = command(NSQD_COMMAND_TIMEOUT, established, &line);
-            assert!(response.starts_with("E_UNAVAILABLE"), "{line}: {response}");
+            assert!(
+                response.starts_with("E_UNAVAILABLE") || may_acknowledge && response == "OK",
+                "{line}: {response}"
+            );
         }
         let mut fresh = assert_within(NSQD_COMMAND_TIMEOUT, &format!("IDENTIFY, {state}"), || {
             member.connect_nsqd(&format!("fresh{number}"))
@@ -162,9 +167,11 @@ fn assert_responds_in_time(member: &Member, established: &mut FakeNsqd, state: &
     }
 }
 
-#[test]
-fn nsqd_gets_its_responses_in_time_in_every_state() {
-    let (mut faulty, leader) = start_cluster();
+test_in_both_modes!(nsqd_gets_its_responses_in_time_in_every_state);
+
+fn nsqd_gets_its_responses_in_time_in_every_state(mode_flags: &[&str]) {
+    let mut faulty = FaultyCluster::start(mode_flags);
+    let leader = faulty.cluster.leader();
     let follower = (leader + 1) % 3;
     let third = (leader + 2) % 3;
     let mut nsqd = faulty.cluster.members[follower].register_nsqd("h1", "orders", "");

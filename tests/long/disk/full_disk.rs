@@ -157,9 +157,11 @@ fn a_member_that_cannot_start_on_a_full_disk_lists_its_nsqds_and_waits_for_space
     member.start();
     member.wait_for_log("registry is not loaded until space is freed");
     let mut nsqd = member.connect_nsqd("h1");
-    nsqd.register_unavailable("orders", "");
+    nsqd.register("orders", "").unwrap();
     let hosts = wait_for("the nsqd is listed", || member.lookup("orders"));
     assert_eq!(hosts, ["h1"]);
+    // Without a registry, a topic without a channel stays withheld, and so only a channel gets the error.
+    nsqd.register_until_unavailable("orders", "billing");
     let refused = member.get("/lookup?topic=mails").unwrap();
     assert_eq!(refused.status, 503);
     assert!(refused.body.contains("Free some disk space"), "{refused:?}");

@@ -111,7 +111,7 @@ fn a_member_that_exits_at_a_quota_may_be_restarted_and_then_waits_for_space() {
         member.start();
         member.wait_for_log("registry is not loaded until space is freed");
         let mut nsqd = member.connect_nsqd("h1");
-        nsqd.register_unavailable("orders", "");
+        nsqd.register_until_unavailable("orders", "billing");
         member.wait_until_lists("orders", &["h1"]);
         fs::remove_file(&shortage_file).unwrap();
         wait_until("the member has recovered", || {

@@ -110,9 +110,7 @@ fn identify_succeeds_before_the_cluster_is_bootstrapped() {
     let limit = NSQD_COMMAND_TIMEOUT;
     let response = assert_within(limit, "IDENTIFY", || nsqd.identify("h1").unwrap());
     assert_contains(&response, "broadcast_address");
-    assert_within(limit, "REGISTER", || {
-        nsqd.register_unavailable("orders", "billing");
-    });
+    nsqd.register_until_unavailable("orders", "billing");
     let response = assert_within(limit, "PING", || nsqd.command("PING").unwrap());
     assert_eq!(response, "OK");
     // nsqd requests the channels, and would trust an empty response.
@@ -136,6 +134,7 @@ fn a_client_with_endless_registrations_is_closed_without_affecting_others() {
     cluster.kill_majority();
     let member = &cluster.members[0];
     let mut nsqd = member.connect_nsqd("h1");
+    nsqd.register_until_unavailable("own0", "billing");
     let flood = member.connect_nsqd("flood");
     let sent = std::thread::scope(|threads| {
         let flooding = threads.spawn(|| register_until_closed(flood));

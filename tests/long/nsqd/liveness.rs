@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::faults::workload::NSQD_COMMAND_TIMEOUT;
 use crate::support::member::Member;
 use crate::support::timing::assert_within;
 use crate::support::{wait_for, wait_until};
@@ -125,9 +124,7 @@ fn without_a_quorum_reads_are_stale_and_nsqds_stay_connected() {
     assert_eq!(refused.status, 503);
     assert_eq!(refused.body, r#"{"message":"NO_QUORUM"}"#);
 
-    assert_within(NSQD_COMMAND_TIMEOUT, "REGISTER", || {
-        nsqd.register_unavailable("later", "");
-    });
+    nsqd.register_until_unavailable("later", "");
     assert_eq!(nsqd.command("PING").unwrap(), "OK");
     // The registration is recorded as soon as there is a quorum, without a new connection.
     cluster.members[1].start();

@@ -69,8 +69,8 @@ fn without_a_quorum_a_new_nsqd_is_listed_in_marked_responses_until_it_is_committ
     cluster.kill_majority();
     let member = &cluster.members[0];
     let mut new = member.connect_nsqd("new");
-    new.register_unavailable("orders", "audit");
-    new.register_unavailable("mails", "");
+    new.register_until_unavailable("orders", "audit");
+    new.register_until_unavailable("mails", "");
     for target in AFFECTED_TARGETS {
         assert_shows_new_names(member, target, "no-quorum");
     }
@@ -184,7 +184,10 @@ fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
     for (topic, channel) in [("orders", "audit"), ("mails", "")] {
         new.register(topic, channel).unwrap();
     }
-    wait_until("the nsqd is listed", || member.lookup("orders").is_some());
+    // The topic without a channel is withheld for a few seconds, in which the member may still get a registry.
+    for topic in ["orders", "mails"] {
+        member.wait_until_lists(topic, &["new"]);
+    }
     for target in AFFECTED_TARGETS {
         if !target.starts_with("/explain") {
             assert_shows_new_names(member, target, "no-quorum");
@@ -218,7 +221,8 @@ fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
     member.get_with_retry("/readyz");
     let mut new = member.connect_nsqd("new");
     new.register("orders", "").unwrap();
-    assert_eq!(member.lookup("orders").unwrap(), ["new", "old"]);
+    // The REGISTER is withheld while the member tries to confirm its registry.
+    member.wait_until_lists("orders", &["new", "old"]);
     assert!(member.get("/topics").unwrap().is_stale());
 }
 
