@@ -17,8 +17,11 @@ use super::nsqd::FakeNsqd;
 use super::timing::{LONG_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use super::{assert_contains, free_port, list_files, wait_for, wait_until};
 
+/// For a test of what happens while no member creates channels on an nsqd.
+pub const WITHOUT_REPAIRS: &str = "--repair-channels=off";
+
 /// The flags for a test that takes `OK` for a commit. Repairs are off, because a withheld REGISTER would get an error.
-pub const OK_MEANS_COMMIT: [&str; 2] = ["--nsqd-ack=commit", "--repair-channels=off"];
+pub const OK_MEANS_COMMIT: [&str; 2] = ["--nsqd-ack=commit", WITHOUT_REPAIRS];
 
 /// Returns these flags together with [`OK_MEANS_COMMIT`].
 pub fn with_commit<'a>(flags: &[&'a str]) -> Vec<&'a str> {

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::browser::{Browser, REMOTE_HOST};
 use crate::support::cli::new_token;
 use crate::support::cluster::Cluster;
-use crate::support::member::Member;
+use crate::support::member::{Member, WITHOUT_REPAIRS};
 use crate::support::nsqd::nsqd_http_port;
 use crate::support::wait_until;
 
@@ -17,7 +17,10 @@ fn the_ui_follows_the_cluster() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::prepare(3, &[]);
+    // The first page must warn of this member.
+    cluster.members[2].add_flag(WITHOUT_REPAIRS);
+    cluster.start_and_wait();
     let leader = cluster.leader();
     let (here, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let _h1 = cluster.members[here].register_nsqd("h1", "orders", "billing");

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
-use crate::support::member::Member;
+use crate::support::member::{Member, WITHOUT_REPAIRS};
 use crate::support::remedies::{follow_advice, sentences_of};
 use crate::support::{http, mock_http, wait_until};
 
@@ -259,9 +259,9 @@ impl Site {
         // Repairs would close a gap, and report a silent nsqd at a time of their own.
         let changes_with_repairs =
             |fault: &Fault| *fault == Fault::DeclaredChannel || SILENT_NSQD.contains(fault);
-        let has_repairs = random.percent_chance(50) && !faults.iter().any(changes_with_repairs);
+        let has_repairs = random.percent_chance(85) && !faults.iter().any(changes_with_repairs);
         let mut flags = vec!["--tombstone-lifetime=1h"];
-        flags.extend(has_repairs.then_some("--repair-channels=on"));
+        flags.extend((!has_repairs).then_some(WITHOUT_REPAIRS));
         let cluster = Cluster::start_with_leader_first(size, &flags);
         let member = &cluster.members[0];
         member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");

@@ -12,15 +12,16 @@ use crate::support::cli::{
 };
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
-use crate::support::member::Member;
+use crate::support::member::{Member, WITHOUT_REPAIRS};
 use crate::support::mock_cluster::serve;
 use crate::support::{WAIT_TIMEOUT, assert_contains, http, mock_http, signal, wait_until};
 
 const DELETE: &str = "channel delete orders old --on-nsqds";
 
-/// Starts a member. Also returns the command that declares the channels `a` and `b` of `orders`.
+/// Starts a member without repairs, so that only the commands change the nsqds. Also returns the command that declares
+/// the channels `a` and `b` of `orders`.
 fn start() -> (Member, String) {
-    let member = Member::start_single(&[]);
+    let member = Member::start_single(&[WITHOUT_REPAIRS]);
     member.wait_for_history();
     let file = member.data_path.with_file_name("topics.toml");
     std::fs::write(&file, "set = 'shop'\n[topics]\norders = ['a', 'b']\n").unwrap();

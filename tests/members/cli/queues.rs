@@ -5,13 +5,13 @@ use serde_json::json;
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
-use crate::support::member::Member;
+use crate::support::member::{Member, WITHOUT_REPAIRS};
 use crate::support::nsqd::FakeNsqd;
 use crate::support::{assert_contains, free_port, http, mock_http};
 
-/// Starts a member at which `orders/billing` is declared.
+/// Starts a member at which `orders/billing` is declared. It has no repairs, which would close the gaps.
 fn start() -> Member {
-    let member = Member::start_single(&[]);
+    let member = Member::start_single(&[WITHOUT_REPAIRS]);
     member.post_with_retry("/declare?set=shop&topic=orders&channel=billing");
     member
 }

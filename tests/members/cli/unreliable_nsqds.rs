@@ -14,7 +14,7 @@ use raftlookupd_test_kit::seeds;
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::imitated_nsqd::ImitatedNsqd;
-use crate::support::member::Member;
+use crate::support::member::{Member, WITHOUT_REPAIRS};
 use crate::support::{http, mock_http};
 
 /// The seeds mostly wait for timeouts, and for 15 seconds if the quorum is lost.
@@ -143,7 +143,8 @@ impl Scenario {
         let command = COMMANDS[seed as usize % COMMANDS.len()];
         let is_deletion = matches!(command, Command::DeleteChannel | Command::DeleteTopic);
         let mut scenario = Scenario {
-            member: Member::start_single(&[]),
+            // Every change of an nsqd must be the work of the command.
+            member: Member::start_single(&[WITHOUT_REPAIRS]),
             nsqds: Vec::new(),
             faults: Vec::new(),
             command,
