@@ -5,7 +5,8 @@
 //!
 //! The two tests share the faults, so that each fault is injected once. With `FAULT_SECONDS`, each test continues with
 //! random faults for that time. `FAULT_SEED` chooses another schedule, and `FAULT_ONLY` selects the faults whose names
-//! contain it. The seed also decides which of the two tests has the settings that `init` writes, and which the defaults.
+//! contain it. The members have the defaults, except that an odd seed gives one of the two tests `--nsqd-ack=commit`
+//! without repairs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // tests fail by panicking
 
 mod support;
@@ -25,6 +26,7 @@ use support::faults::workload::{
     FinalRegistrations, NsqdWriter, TOMBSTONE_LIFETIME_FLAG, lists_host, run_consumer, run_operator,
 };
 use support::faults::{Fault, FaultyCluster};
+use support::member::OK_MEANS_COMMIT;
 use support::timing::{DEFAULT_ELECTION_TIMEOUT_FLAG, is_timed_run};
 use support::wait_until;
 
@@ -141,29 +143,25 @@ impl Schedule {
 fn check_faults(read_lease: bool) {
     let mut schedule = Schedule::from_environment(read_lease.into());
     let seed = schedule.seed;
-    let acks_on_receipt = seed.is_multiple_of(2) == read_lease;
-    let mut faulty = FaultyCluster::start_on(
-        schedule
-            .all
-            .contains(&Fault::HangDisk)
-            .then(HangingDisks::build),
-        &[
-            "--snapshot-count=500",
-            if acks_on_receipt {
-                "--nsqd-ack=receipt"
-            } else {
-                "--nsqd-ack=commit"
-            },
-            &format!("--repair-channels={acks_on_receipt}"),
-            &format!("--read-lease={read_lease}"),
-            if is_timed_run() {
-                DEFAULT_ELECTION_TIMEOUT_FLAG
-            } else {
-                ELECTION_TIMEOUT_FLAG
-            },
-            TOMBSTONE_LIFETIME_FLAG,
-        ],
-    );
+    let acks_on_receipt = seed % 4 != if read_lease { 1 } else { 3 };
+    let mut flags = vec![
+        "--snapshot-count=500",
+        if is_timed_run() {
+            DEFAULT_ELECTION_TIMEOUT_FLAG
+        } else {
+            ELECTION_TIMEOUT_FLAG
+        },
+        TOMBSTONE_LIFETIME_FLAG,
+    ];
+    flags.extend(read_lease.then_some("--read-lease=on"));
+    if !acks_on_receipt {
+        flags.extend(OK_MEANS_COMMIT);
+    }
+    let hanging_disks = schedule
+        .all
+        .contains(&Fault::HangDisk)
+        .then(HangingDisks::build);
+    let mut faulty = FaultyCluster::start_on(hanging_disks, &flags);
     let ports = faulty.ports();
     let mut run = FaultRun::new(3, NSQD_COUNT);
     run.acks_on_receipt = acks_on_receipt;

@@ -44,7 +44,7 @@ pub struct FaultRun {
     started_at: Instant,
     is_stopped: AtomicBool,
     pub nsqd_count: usize,
-    /// Whether the members have `--nsqd-ack=receipt`, and repairs.
+    /// Whether the members have the defaults, with which `OK` does not mean a commit.
     pub acks_on_receipt: bool,
     history: Mutex<History>,
     outages: Mutex<Outages>,

@@ -313,7 +313,7 @@ pub fn is_committed(
     if !run.acks_on_receipt {
         return true;
     }
-    // A member that has just started withholds new topics, and lookups do not wait for these.
+    // A member that has just started withholds new topics, and lookups wait only half a second for these.
     let status = http::request(ports.http, "GET", "/cluster/status");
     if !status.is_some_and(|status| {
         status.status == 200 && status.json()["repairs"]["withheld_registrations"] == 0
