@@ -181,7 +181,7 @@ fn the_ui_shows_who_changed_what() {
     browser.evaluate("location.hash = '#/topics'");
     browser.wait_for_texts(&["no nsqds pinned", "no nsqds declared"]);
     browser.evaluate("location.hash = '#/idle'");
-    browser.wait_for_texts(&["They are removed after 30 days", "Pinned", "archive"]);
+    browser.wait_for_texts(&["They are kept indefinitely", "Pinned", "archive"]);
     assert_eq!(browser.evaluate("document.title"), "Idle · a");
     member.post_ok("/topic/delete?topic=orders");
     let missing = "Declared, but deleted: channel billing of orders (set shop)";
@@ -475,6 +475,7 @@ fn idle_means_the_same_in_all_views() {
     ];
     wait_for_rows(&mut browser, "topics", 2, &topics);
     browser.evaluate("location.hash = '#/idle'");
+    browser.wait_for_texts(&["They are removed after "]);
     wait_for_rows(
         &mut browser,
         "idle",
