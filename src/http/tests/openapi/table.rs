@@ -352,7 +352,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "POST /topic/pin" (TOPIC_NAME) Empty => [TopicNotFound]
             "Pins a topic, so that the topic and its channels do not expire when they have no nsqd."
             "POST /topic/unpin" (TOPIC_NAME) Empty => []
-            "Unpins a topic, so that it can expire again."
+            "Unpins a topic, so that it can expire again if the members have a retention."
             "POST /topic/tombstone" (TOPIC, NODE) Empty => []
             "Hides an nsqd from lookups of a topic for the duration of `--tombstone-lifetime`."
             "POST /channel/create" (TOPIC_NAME, CHANNEL_NAME) Empty => []
@@ -362,11 +362,11 @@ pub(super) fn operations() -> Vec<Operation> {
             "POST /channel/pin" (TOPIC_NAME, CHANNEL_NAME) Empty => [TopicNotFound, ChannelNotFound]
             "Pins a channel, so that it does not expire when it has no nsqd."
             "POST /channel/unpin" (TOPIC_NAME, CHANNEL_NAME) Empty => []
-            "Unpins a channel, so that it can expire again."
+            "Unpins a channel, so that it can expire again if the members have a retention."
             "POST /declare" (SET_NAME, TOPIC_NAME, ONE_CHANNEL) Empty => [refused]
             "Adds a topic or channel to a declared set, and creates it if necessary. Declared names do not expire."
             "POST /withdraw" (SET_NAME, TOPIC_NAME, ONE_CHANNEL) Empty => [refused]
-            "Removes a topic or channel from a declared set. The name can then expire, unless it is pinned or in another set."
+            "Removes a topic or channel from a declared set. If the members have a retention, the name can then expire, unless it is pinned or in another set."
         }
         Cluster {
             "GET /cluster/health" () json::<ClusterHealth>() => []
