@@ -72,9 +72,9 @@
 //!   here wants, and that only absent members claim.
 //! - A close at any member counts until a member hears from the nsqd again. So a PING repeats the `Attach` if the registry
 //!   shows a close, and costs no commit otherwise.
-//! - A command gets `OK` once its change is committed, or once a barrier has proven that the change is recorded
-//!   already. Otherwise the command gets `E_UNAVAILABLE`, and the name stays wanted. With `--nsqd-ack=receipt`, it gets
-//!   `OK` at once, and HTTP requests wait instead.
+//! - A command gets `OK` at once, and HTTP requests wait instead. With `--nsqd-ack=commit`, it gets `OK` once its change is
+//!   committed, or once a barrier has proven that the change is recorded already. If this member cannot commit, the
+//!   command gets `E_UNAVAILABLE`, and the name stays wanted.
 //! - If a session ends before a newer session of its producer has sent its first PING, its names are kept until that
 //!   PING, for at most 20 seconds: the nsqd has reconnected, and may not have registered everything again.
 //! - Deleting a name over HTTP removes it from the sessions whose own REGISTER was confirmed. An unconfirmed REGISTER
@@ -290,7 +290,7 @@ pub struct OwnerSettings {
 }
 
 impl OwnerSettings {
-    /// The default limits.
+    /// The default limits, with `--nsqd-ack=commit`. A member replaces that mode by its configured one.
     pub fn with_timeout(inactive_producer_timeout: Duration) -> Self {
         OwnerSettings {
             inactive_producer_timeout,

@@ -122,6 +122,10 @@ async fn wait_for_space(dir: &Path, error: &str, startup: &StartupStatus) {
     }
 }
 
+/// The key under which members compare their retention. It must differ from the flag's plain name, under which members of
+/// 0.16.1 report their default of 30 days, or the cluster would be unhealthy during a rolling upgrade.
+const RETENTION_KEY: &str = "the flag --registration-retention";
+
 /// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
 /// expiry of names depends on the leader.
 fn common_settings(config: &Config) -> Vec<CommonSetting> {
@@ -131,12 +135,7 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
             config.inactive_producer_timeout,
         ),
         ("--tombstone-lifetime", config.tombstone_lifetime),
-        // Members of 0.16.1 report their default of 30 days under the flag's plain name. Comparing that would make the
-        // cluster unhealthy during a rolling upgrade.
-        (
-            "the flag --registration-retention",
-            config.registration_retention,
-        ),
+        (RETENTION_KEY, config.registration_retention),
     ];
     settings
         .map(|(flag, value)| CommonSetting {

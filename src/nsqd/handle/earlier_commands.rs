@@ -1,5 +1,5 @@
 //! Lets an HTTP request wait for the commands that got their response before it, so that one member behaves like one
-//! nsqlookupd. Later commands do not prolong the wait, or a busy nsqd would starve the request.
+//! nsqlookupd. A request chooses the receipt for which it waits at most twice, so a busy nsqd cannot starve it.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::nsqd::owner::{MonotonicTime, ReceiptId, ReceiptScope};
 struct EarlierCommands {
     receipt: Option<ReceiptId>,
     /// The time of the request, if it has to wait for a withheld REGISTER.
-    withheld_before: Option<MonotonicTime>,
+    arrived_at: Option<MonotonicTime>,
 }
 
 impl OwnerHandle {
@@ -52,17 +52,20 @@ impl OwnerHandle {
         let state = self.lock();
         let now = state.now().monotonic;
         let receipt = state.owner.last_unsettled_receipt(scope);
-        let withheld_before = state.owner.withheld_before(now, scope, now).map(|_| now);
-        (receipt.is_some() || withheld_before.is_some()).then_some(EarlierCommands {
+        let arrived_at = state
+            .owner
+            .find_awaited_register(now, scope, now)
+            .map(|_| now);
+        (receipt.is_some() || arrived_at.is_some()).then_some(EarlierCommands {
             receipt,
-            withheld_before,
+            arrived_at,
         })
     }
 
     async fn settle(&self, earlier: EarlierCommands, scope: ReceiptScope<'_>, deadline: Instant) {
-        if let Some(arrived_at) = earlier.withheld_before {
+        if let Some(arrived_at) = earlier.arrived_at {
             self.wait_for_withheld(scope, arrived_at, deadline).await;
-            // A REGISTER that takes effect becomes a receipt, which is newer than the request.
+            // With `--nsqd-ack=receipt`, a REGISTER that has taken effect is a receipt that is newer than the request.
             self.wait_for_earlier_receipts(scope, deadline).await;
         } else if let Some(receipt) = earlier.receipt {
             self.wait_for_receipt(receipt, deadline).await;
@@ -81,7 +84,7 @@ impl OwnerHandle {
                 let mut state = self.lock();
                 let now = state.now().monotonic;
                 let Some((register, remaining)) =
-                    state.owner.withheld_before(now, scope, arrived_at)
+                    state.owner.find_awaited_register(now, scope, arrived_at)
                 else {
                     return;
                 };

@@ -104,8 +104,9 @@ impl OwnerState {
         self.pending
             .settled_receipt
             .send_if_modified(|known| std::mem::replace(known, settled) != settled);
-        self.awaited_registers
-            .retain(|register, sender| !sender.is_closed() && self.owner.is_unlisted_for(register));
+        self.awaited_registers.retain(|register, sender| {
+            !sender.is_closed() && self.owner.is_still_withheld(register)
+        });
         for effect in self.owner.take_effects() {
             match effect {
                 Effect::Reply(ticket, verdict) => {

@@ -130,7 +130,7 @@ impl Owner {
     }
 
     /// A withheld REGISTER for which a read that arrived at this time still has to wait, and for how long at most.
-    pub fn withheld_before(
+    pub fn find_awaited_register(
         &self,
         now: MonotonicTime,
         scope: ReceiptScope<'_>,
@@ -163,8 +163,8 @@ impl Owner {
         })
     }
 
-    /// Whether this member's responses still lack a withheld REGISTER.
-    pub fn is_unlisted_for(&self, register: &WithheldRegister) -> bool {
+    /// Whether a withheld REGISTER has neither taken effect nor ended, and is not served as pending.
+    pub fn is_still_withheld(&self, register: &WithheldRegister) -> bool {
         self.sessions
             .get(&register.session)
             .and_then(|session| session.withheld.get(&register.topic))

@@ -122,8 +122,9 @@ pub(super) fn plan_channels(
         _ if !stats.channels.is_empty() => false,
         // An earlier plan has failed before its pause.
         _ if task.paused_for_undeclared => true,
-        // An operator may have deleted the channel at the nsqd, so that the messages wait for its successor. If not, its
-        // consumer gets them anyway. With several channels, all but the first would miss them.
+        // An operator may have deleted the channel at the nsqd, so that the messages wait for its successor. If the
+        // channel was not deleted, its consumer gets them anyway. That is not true of several channels, so those are
+        // created even over such a backlog.
         _ if *is_single_and_undeclared && stats.has_backlog_from_disk() => false,
         // The nsqd would have got them all if it had asked.
         TopicHistory::New => true,

@@ -67,7 +67,7 @@ pub(super) enum Kind {
     Unchecked,
     /// An nsqd reports that its last write has failed, for example on a full disk.
     NsqdUnhealthy,
-    /// A member lacks --repair-channels=on, although others have it.
+    /// A member has --repair-channels=off, although others repair channels.
     RepairsOff,
     /// An nsqd also uses an nsqlookupd, or a member of a separate cluster.
     OtherLookupd,

@@ -75,7 +75,7 @@ async fn only_later_reads_in_its_scope_wait_for_a_withheld_register_and_only_bri
         let now = now();
         let owner = &world.state().cluster.nodes[0].member.owner;
         owner
-            .withheld_before(now, scope, arrived_at)
+            .find_awaited_register(now, scope, arrived_at)
             .map(|(_, wait)| wait)
     };
     let before = now();
