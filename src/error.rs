@@ -14,6 +14,7 @@ pub(crate) mod code {
     pub(crate) const MEMBER_NOT_FOUND: &str = "MEMBER_NOT_FOUND";
     pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
     pub(crate) const UNAUTHORIZED: &str = "UNAUTHORIZED";
+    pub(crate) const OWN_MACHINE_ONLY: &str = "OWN_MACHINE_ONLY";
     pub(crate) const CHANGE_REFUSED: &str = "CHANGE_REFUSED";
     pub(crate) const LOADING: &str = "LOADING";
     pub(crate) const NO_QUORUM: &str = "NO_QUORUM";

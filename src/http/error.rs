@@ -27,6 +27,8 @@ pub(crate) enum HttpError {
     Auth(AuthError),
     /// A web page of another origin has made a browser request a change.
     CrossOrigin,
+    /// The member has no auth file, and the request needs a scope that then belongs to the member's own machine.
+    OwnMachineOnly,
     /// No such path.
     NotFound,
     /// The path only allows these methods.
@@ -100,6 +102,11 @@ impl HttpError {
                  forward the Host header"
                     .into(),
             ),
+            HttpError::OwnMachineOnly => Some(
+                "only programs on the member's own machine may do this, because the member has no --auth-file: run the \
+                 command on a member's machine, or give the members an auth file and use a token"
+                    .into(),
+            ),
             _ => None,
         }
     }
@@ -117,6 +124,7 @@ impl HttpError {
             HttpError::Auth(AuthError::Unauthorized(..)) => (401, code::UNAUTHORIZED.into()),
             HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
+            HttpError::OwnMachineOnly => (403, code::OWN_MACHINE_ONLY.into()),
             HttpError::NotFound => (404, code::NOT_FOUND.into()),
             HttpError::UnknownMember(_) => (404, code::MEMBER_NOT_FOUND.into()),
             HttpError::ChangeRefused(_) => (409, code::CHANGE_REFUSED.into()),

@@ -2,6 +2,7 @@
 //! does.
 
 mod cross_origin;
+mod own_machine;
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -173,6 +174,10 @@ impl RouterBuilder {
         scope: Option<Scope>,
         mut methods: MethodRouter<SharedState>,
     ) -> Self {
+        // The layer that is added last runs first. Without tokens, anybody may do what nsqlookupd offers.
+        if self.auth.is_none() && matches!(scope, Some(Scope::Cluster | Scope::Debug)) {
+            methods = methods.layer(middleware::from_fn(own_machine::require_own_machine));
+        }
         if allow != ALLOW_GET {
             methods = methods.layer(middleware::from_fn(
                 cross_origin::reject_cross_origin_writes,

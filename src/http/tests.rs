@@ -2,6 +2,7 @@
 
 mod backups;
 mod openapi;
+mod own_machine;
 mod receipts;
 
 use std::io::Read;
@@ -24,7 +25,7 @@ use crate::nsqd::owner::OwnerSettings;
 struct TestMember {
     interface: HttpInterface,
     client: ClientSocket,
-    _connection: (Arc<TcpStream>, TcpStream),
+    connection: (Arc<TcpStream>, TcpStream),
     _node: watch::Sender<Option<NodeHandle>>,
 }
 
@@ -74,7 +75,7 @@ impl TestMember {
         TestMember {
             interface: HttpInterface::new(Arc::new(context)),
             client,
-            _connection: (server, peer),
+            connection: (server, peer),
             _node: loaded,
         }
     }
@@ -625,7 +626,7 @@ async fn cross_origin_writes_are_rejected() {
                 let response = member.send(request.body(Body::empty()).unwrap()).await;
                 let case = format!("{method} {path} from {origin}: {}", response.body);
                 assert_eq!(
-                    response.status == 403,
+                    response.status == 403 && response.body.contains("CROSS_ORIGIN"),
                     is_foreign && method != "GET",
                     "{case}"
                 );

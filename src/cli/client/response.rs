@@ -97,6 +97,8 @@ pub(super) fn interpret_error<T>(
         code::LOADING => return Err(CliError::new(FailureKind::Unreachable, text)),
         // nsqlookupd's response to every path under /cluster.
         code::NOT_FOUND => return Err(CliError::new(FailureKind::WrongServer, text)),
+        // Another endpoint may be the member on this machine.
+        code::OWN_MACHINE_ONLY => return Err(CliError::new(kind, text)),
         code::UNAUTHORIZED => {
             CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
         }

@@ -51,7 +51,7 @@ pub(in crate::http) struct WriteStall {
 }
 
 impl ClientSocket {
-    pub(super) fn new(
+    pub(in crate::http) fn new(
         stream: &Arc<TcpStream>,
         remote: SocketAddr,
         stop: CancellationToken,
@@ -70,6 +70,24 @@ impl ClientSocket {
 
     pub(in crate::http) fn remote(&self) -> SocketAddr {
         self.connection.remote
+    }
+
+    /// Whether the client runs on this member's machine. A connection to any address of the same machine comes from that
+    /// address.
+    pub(in crate::http) fn is_on_this_machine(&self) -> bool {
+        let source = self.remote().ip().to_canonical();
+        let destination = || {
+            Some(
+                self.connection
+                    .stream
+                    .upgrade()?
+                    .local_addr()
+                    .ok()?
+                    .ip()
+                    .to_canonical(),
+            )
+        };
+        source.is_loopback() || destination() == Some(source)
     }
 
     pub(in crate::http) fn stall(&self) -> &Arc<WriteStall> {

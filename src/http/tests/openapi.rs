@@ -45,6 +45,9 @@ fn common_errors(route: &str, scope: Option<&str>) -> Vec<HttpError> {
         errors.push(AuthError::Unauthorized(Scope::Read, InvalidToken::Missing).into());
         errors.push(AuthError::Forbidden(Scope::Read, Principal::default()).into());
     }
+    if matches!(scope, Some("cluster" | "debug")) {
+        errors.push(HttpError::OwnMachineOnly);
+    }
     errors
 }
 
@@ -305,7 +308,7 @@ const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated repla
     any request to any member. Routes, arguments and fields are never removed or changed, but new ones may be added. \
     `x-since` names the release that introduced a route or field, unless that was 0.1.0.";
 
-const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires.";
+const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, only programs on the member's own machine have the scopes `cluster` and `debug`.";
 
 /// Removes details of the source: sizes of integers, defaults for earlier versions, and line breaks.
 fn simplify(value: &mut Value) {

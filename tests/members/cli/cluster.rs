@@ -222,3 +222,25 @@ fn status_without_a_quorum_adds_who_refuses_the_other_members() {
     let added = &report["complaints"].as_array().unwrap()[1..];
     assert_eq!(added, ["according to b: a refuses b"]);
 }
+
+#[test]
+fn a_change_goes_to_the_next_endpoint_if_a_member_accepts_it_only_from_its_own_machine() {
+    let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| member(id, name, "voter"));
+    let listed = json!({"leader": 1, "feature_level": 3, "members": members, "nsqds": []});
+    let remote = serve(move |request, _| {
+        if request.starts_with("POST") {
+            let error = json!({"message": "OWN_MACHINE_ONLY", "reason": "use its own machine"});
+            (StatusCode::FORBIDDEN, error.to_string())
+        } else {
+            (StatusCode::OK, listed.to_string())
+        }
+    });
+    let (local, requested) = serve_members(Some(1), &members);
+    let args = ["move", "c", "h:9"];
+    run_cluster_command(&[remote], &args).expect_stderr(1, "use its own machine");
+    run_cluster_command(&[remote, local], &args).expect_code(0);
+    assert_eq!(
+        Vec::from_iter(requested.try_iter()),
+        ["/cluster/move?name=c&address=h%3A9"]
+    );
+}

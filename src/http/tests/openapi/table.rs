@@ -444,6 +444,9 @@ pub(super) fn error_meaning(error: &HttpError) -> &'static str {
         HttpError::CrossOrigin => {
             "A browser sent the request on behalf of a web page from another origin."
         }
+        HttpError::OwnMachineOnly => {
+            "The member has no auth file, and the request comes from another machine or from a web page."
+        }
         HttpError::NotFound => "The path does not exist.",
         HttpError::MethodNotAllowed(_) => {
             "The path does not support this method. The `Allow` header lists the supported methods."
