@@ -116,7 +116,8 @@ pub struct Config {
     /// CA certificate for verifying the certificates of other members
     #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = parse_file)]
     pub(super) peer_tls_root_ca_file: Option<PathBuf>,
-    /// networks that other members may connect from (default: all)
+    /// addresses or networks that other members may connect from. Required unless the members have a secret or TLS, or
+    /// listen for each other only on loopback
     #[arg(long, value_name = "string", help_heading = PEER_SECURITY_HEADING, value_parser = Networks::parse)]
     pub(crate) peer_allow: Option<Networks>,
 

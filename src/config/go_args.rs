@@ -136,9 +136,11 @@ Run a member:
   raftlookupd check-config [flags]  check a member's configuration without starting it
   raftlookupd dev [flags]           run a test cluster on this machine
 
-For a cluster of three, run this on host1, and likewise on host2 and host3 with their names:
+For a cluster of three, run this on host1, and likewise on host2 and host3 with their names.
+IP1 to IP3 stand for the addresses of these machines:
   raftlookupd --name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
-    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162
+    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162 \\
+    --peer-allow=IP1,IP2,IP3
 
 Inspect the registry:
   raftlookupd topics                list all topics

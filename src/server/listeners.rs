@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use super::data_path::{DataPathCandidates, explain_permission_error};
 use crate::config::{Config, DEFAULT_PEER_PORT};
 use crate::error::{Error, Result};
+use crate::net::address::is_loopback;
 use crate::net::listen;
 
 /// The listeners of a member.
@@ -36,13 +37,36 @@ impl HttpListeners {
 static DEFAULT_PEER_ADDRESS: LazyLock<String> =
     LazyLock::new(|| format!("0.0.0.0:{DEFAULT_PEER_PORT}"));
 
-/// Where the member listens for its peers; `None` if that depends on the membership in its data path.
-pub(super) fn configured_peer_address(config: &Config) -> Option<&str> {
-    let default = config
-        .initial_cluster
-        .as_ref()
-        .map(|_| DEFAULT_PEER_ADDRESS.as_str());
-    config.peer_address.as_deref().or(default)
+/// Where the member listens for its peers; `None` for a cluster of one without `--peer-address`.
+pub(super) fn peer_listen_address<'a>(
+    config: &'a Config,
+    data_path: &DataPathCandidates,
+) -> Result<Option<&'a str>> {
+    if let Some(address) = &config.peer_address {
+        return Ok(Some(address));
+    }
+    // The member of a cluster needs --initial-cluster only at its first start.
+    let dir = &data_path.preferred;
+    let is_alone = config.initial_cluster.is_none()
+        && raftlookupd_raft::is_single_member(dir)
+            .map_err(|error| explain_permission_error(Error::Start(error), dir))?;
+    Ok((!is_alone).then_some(&DEFAULT_PEER_ADDRESS))
+}
+
+/// Refuses a peer port that strangers could use. Whoever speaks the protocol of members can replace a member, and change
+/// the registry.
+pub(super) fn check_peer_port_is_guarded(config: &Config, address: SocketAddr) -> Result<()> {
+    let is_guarded = config.cluster_secret_file.is_some()
+        || config.peer_tls_files().is_some()
+        || config.peer_allow.is_some();
+    if is_guarded || is_loopback(address.ip()) {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "any machine that reaches the peer port {} could take over the cluster: add --peer-allow with the addresses or \
+         networks of all members. A new cluster can use --cluster-secret-file or --peer-tls-cert instead",
+        address.port()
+    )))
 }
 
 impl Listeners {
@@ -54,17 +78,10 @@ impl Listeners {
             tls: bind(config.https_address())?,
         };
         let data_path = DataPathCandidates::choose(config, local_address(&tcp)?.port());
-        let is_alone = || {
-            let alone = raftlookupd_raft::is_single_member(&data_path.preferred);
-            alone.map_err(|error| {
-                explain_permission_error(Error::Start(error), &data_path.preferred)
-            })
-        };
-        let peers = match configured_peer_address(config) {
-            Some(address) => Some(listen::bind(address)?),
-            None if is_alone()? => None,
-            None => Some(listen::bind(&DEFAULT_PEER_ADDRESS)?),
-        };
+        let peers = bind(peer_listen_address(config, &data_path)?)?;
+        if let Some(peers) = &peers {
+            check_peer_port_is_guarded(config, local_address(peers)?)?;
+        }
         Ok(Listeners {
             tcp,
             http,

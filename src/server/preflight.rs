@@ -1,4 +1,4 @@
-//! Runs the part of a start that needs neither the data path nor a port, for a member and for `check-config`.
+//! Runs the part of a start that neither opens the data path nor binds a port, for a member and for `check-config`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::listeners::configured_peer_address;
+use super::data_path::DataPathCandidates;
+use super::listeners::{check_peer_port_is_guarded, peer_listen_address};
 use super::{data_path, peer_address};
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -44,6 +45,7 @@ pub(super) fn prepare(config: &Config) -> Result<(InterfaceSecurity, Arc<Metrics
 pub(crate) async fn check(config: &Config) -> Result<()> {
     let (_, metrics) = prepare(config)?;
     if let Some(address) = check_listeners(config)? {
+        check_peer_port_is_guarded(config, address)?;
         let checks = async {
             tokio::join!(
                 peer_address::check(config, address),
@@ -112,10 +114,15 @@ fn check_listeners(config: &Config) -> Result<Option<SocketAddr>> {
         let address = address.into();
         Err(Error::Listen { address, reason })
     };
-    reserve("tcp-address", Some(&config.tcp_address))?;
+    let tcp = reserve("tcp-address", Some(&config.tcp_address))?;
     reserve("http-address", config.http_address())?;
     reserve("https-address", config.https_address())?;
-    reserve("peer-address", configured_peer_address(config))
+    let data_path = DataPathCandidates::choose(config, tcp.map_or(0, |tcp| tcp.port()));
+    // The user who runs the check may not be allowed to read the member's data path.
+    reserve(
+        "peer-address",
+        peer_listen_address(config, &data_path).unwrap_or(None),
+    )
 }
 
 fn check_backup_dir(dir: &Path) -> std::io::Result<()> {

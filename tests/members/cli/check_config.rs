@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cli::{CommandOutput, program_command, run_command};
+use crate::support::cluster::Cluster;
 
 /// Each protection by its name in the summary, with its flags.
 const PROTECTIONS: [(&str, &str); 5] = [
@@ -137,8 +138,10 @@ fn files_that_do_not_belong_together_fail() {
 #[test]
 fn a_port_for_clients_in_the_initial_cluster_causes_a_warning() {
     let check = |flags: &str| {
-        run_command(&mut Files::new().command(&format!("--name=a --initial-cluster={flags}")))
-            .expect_code(0)
+        run_command(&mut Files::new().command(&format!(
+            "--name=a --peer-allow=127.0.0.0/8 --initial-cluster={flags}"
+        )))
+        .expect_code(0)
     };
     check("a=127.0.0.1:4160,b=127.0.0.2:4160").expect_stderr(
         0,
@@ -296,4 +299,36 @@ fn only_a_member_without_repairs_gets_warnings_about_them() {
         off.contains("no effect") && off.contains("can miss messages"),
         "{off}"
     );
+}
+
+#[test]
+fn a_peer_port_beyond_loopback_needs_a_guard() {
+    let files = Files::new();
+    let check = |flags: &str| run_command(&mut files.command(flags));
+    // Once it has joined, a member opens the default port without any flag.
+    let cluster = Cluster::start(2, &[]);
+    let joined = format!("--data-path={}", cluster.members[1].data_path.display());
+    let listed = "--name=a --initial-cluster=a=127.0.0.1:4162,b=127.0.0.2:4162";
+    for flags in [
+        listed,
+        &joined,
+        "--peer-address=:5162",
+        "--peer-address=192.0.2.1:5162",
+    ] {
+        check(flags).expect_stderr(2, "add --peer-allow");
+        for guard in [
+            PROTECTIONS[0].1,
+            PROTECTIONS[1].1,
+            "--peer-allow=127.0.0.0/8",
+        ] {
+            check(&format!("{flags} {guard}")).expect_code(0);
+        }
+    }
+    for flags in [
+        "",
+        "--peer-address=127.0.0.2:4162",
+        "--peer-address=[::1]:4162",
+    ] {
+        check(flags).expect_code(0);
+    }
 }

@@ -53,6 +53,16 @@ fn a_start_that_fails_changes_nothing() {
     assert_refused_without_changes(&mut member, "has a log that this version cannot read");
 }
 
+#[test]
+fn an_unguarded_peer_port_beyond_loopback_is_refused_before_anything_is_written() {
+    let mut member = Member::single(&[]);
+    member.add_flag(&format!("--peer-address=0.0.0.0:{}", member.peer_port));
+    assert_start_fails(&mut member, 2, "add --peer-allow");
+    assert!(!member.data_path.exists());
+    member.add_flag("--peer-allow=127.0.0.1");
+    member.start_and_wait();
+}
+
 /// Asserts that the member exits with this status, and logs exactly one line that contains this text.
 #[track_caller]
 pub(crate) fn assert_start_fails(member: &mut Member, code: i32, text: &str) {
