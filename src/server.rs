@@ -334,7 +334,10 @@ impl Member {
             node.announce_shutdown();
         }
         drop(supervisor.tasks);
-        notifier.notify_stopping().await;
+        // After a failure, the member may start again in this process. The service manager would kill it for not stopping.
+        if is_requested {
+            notifier.notify_stopping().await;
+        }
         supervisor.servers.stop().await;
         if is_requested {
             self.owner.flush_receipts().await;

@@ -34,6 +34,7 @@ mod cluster {
     mod promised_times;
     mod reads;
     mod security;
+    mod service_manager;
     mod settings_mismatch;
 }
 
