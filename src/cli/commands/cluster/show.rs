@@ -184,6 +184,18 @@ impl Members {
         ]
     }
 
+    /// The names of the members, apart from the leader, that the leader has not heard from within this time.
+    pub(super) fn not_heard_within(&self, period: Duration) -> Vec<String> {
+        let is_heard = |member: &&Member| {
+            Some(member.id) == self.leader
+                || member
+                    .heard_ms
+                    .is_some_and(|ago| Duration::from_millis(ago) < period)
+        };
+        let unheard = self.members.iter().filter(|member| !is_heard(member));
+        unheard.map(|member| member.name.clone()).collect()
+    }
+
     /// Lists the problems that the leader knows of.
     pub(super) fn problems(&self) -> Vec<Problem> {
         self.members.iter().filter_map(Member::problem).collect()

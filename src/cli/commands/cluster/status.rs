@@ -1,7 +1,7 @@
 //! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftlookupd_raft::health::Problem;
 use serde_json::{Value, json};
@@ -27,11 +27,17 @@ JSON fields: those of /cluster/members, and healthy, complaints, warnings, repai
 pending_registrations (a count for each member that has some), registry {topics, channels, producers},
 gaps (those of /gaps) and stranded_nsqds (the nsqds whose members are all away, as in /cluster/status). The last two
 do not change the exit status, and are null if they are unknown.
+The cluster is healthy only once the leader has heard from every member since the command began.
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
+
+/// How long `status` waits for the leader to hear from all members. The leader calls a member silent before that.
+const ACK_TIMEOUT: Duration = Duration::from_secs(4);
+
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Prints the members, the size of the registry, and the problems.
 pub(super) async fn status(client: &ClusterClient, output: OutputFormat) -> Result<(), CliError> {
-    let mut report = Report::fetch(client).await?;
+    let mut report = Report::fetch_confirmed(client).await?;
     // A stale registry would show gaps that were closed. Members before 0.7.0 lack the route.
     if report.health.quorum {
         report.gaps = client.gaps(None).await.ok();
@@ -80,6 +86,8 @@ struct Report {
     /// By endpoint.
     statuses: BTreeMap<String, ClusterStatus>,
     gaps: Option<Vec<ChannelGap>>,
+    /// The members that the leader has not heard from since the command began, although it reports no problem.
+    unconfirmed: Vec<String>,
 }
 
 impl Report {
@@ -90,7 +98,29 @@ impl Report {
             status: client.status().await?,
             statuses: client.statuses().await,
             gaps: None,
+            unconfirmed: Vec::new(),
         })
+    }
+
+    /// Fetches a report that is healthy only on evidence from after this call. The leader takes seconds to notice that a
+    /// member has stopped, and a script would stop the next member meanwhile.
+    async fn fetch_confirmed(client: &ClusterClient) -> Result<Report, CliError> {
+        let started_at = Instant::now();
+        let report = Report::fetch(client).await?;
+        if !report.problems().is_empty() {
+            return Ok(report);
+        }
+        let unconfirmed = wait_for_acks(client, started_at).await?;
+        if unconfirmed.is_empty() {
+            return Ok(report);
+        }
+        // By now, the leader usually says what is wrong.
+        let mut report = Report::fetch(client).await?;
+        if report.problems().is_empty() {
+            report.unconfirmed = unconfirmed;
+            report.health.failure_tolerance = None;
+        }
+        Ok(report)
     }
 
     fn view(&self) -> CombinedView<'_> {
@@ -118,13 +148,41 @@ impl Report {
             .iter()
             .map(|problem| view.correct(problem))
             .collect();
-        // Each of the clusters may be healthy by itself.
+        problems.extend(self.disagreements());
+        problems.extend(
+            self.unconfirmed.iter().map(|name| {
+                format!("the leader has not heard from {name} since this command began")
+            }),
+        );
+        problems
+    }
+
+    /// The endpoints that are not part of the cluster that is shown. Each of the clusters may be healthy by itself.
+    fn disagreements(&self) -> Vec<String> {
+        let is_shown = |id| {
+            self.members
+                .body
+                .members
+                .iter()
+                .any(|member| member.id == id)
+        };
+        let (mut problems, mut with_other_leader) = (Vec::new(), Vec::new());
         for (endpoint, other) in &self.statuses {
             if other.cluster_id != self.status.cluster_id {
                 problems.push(format!(
                     "{endpoint} belongs to another cluster: {MIXED_CLUSTERS_ADVICE}"
                 ));
+            } else if other.leader.is_some_and(|leader| !is_shown(leader)) {
+                with_other_leader.push(endpoint.as_str());
             }
+        }
+        if !with_other_leader.is_empty() {
+            let (endpoints, name) = (with_other_leader.join(" and "), &self.status.name);
+            problems.push(format!(
+                "the leader of {endpoints} is not among the members that {name} knows: run raftlookupd status at each \
+                 endpoint alone. If a machine was put back to an older copy, see \"Members were started on old copies\" in \
+                 docs/troubleshooting.md"
+            ));
         }
         problems
     }
@@ -136,27 +194,20 @@ impl Report {
         let alarms = self.health.alarms.iter();
         let mut shown = BTreeSet::from_iter(alarms.map(|it| (it.member.clone(), it.kind.clone())));
         for (endpoint, response) in responses {
-            match response {
-                HealthResponse::Error(error) if error.message == code::LOADING => {
+            let status = self.statuses.get(&endpoint);
+            match (
+                response,
+                status.filter(|it| it.cluster_id == self.status.cluster_id),
+            ) {
+                (HealthResponse::Error(error), _) if error.message == code::LOADING => {
                     explanations.extend(error.reason.map(|why| format!("{endpoint}: {why}")));
                 }
-                HealthResponse::Error(_) => {}
-                HealthResponse::Report(health) => {
-                    let status = self.statuses.get(&endpoint);
-                    let Some(status) = status.filter(|it| it.cluster_id == self.status.cluster_id)
-                    else {
+                (HealthResponse::Report(health), Some(status)) => {
+                    explanations.extend(self.refusals_seen_by(status, &health));
+                    // The reporting member has the alarms of the members that are in contact, and has merged those that
+                    // describe the same problem.
+                    if self.is_heard(status.id) {
                         continue;
-                    };
-                    for problem in health.typed_problems() {
-                        if let Problem::NoQuorum(lost) = problem
-                            && !self.health.quorum
-                            && status.id != self.status.id
-                        {
-                            let name = &status.name;
-                            let refusals = lost.refusals.iter();
-                            explanations
-                                .extend(refusals.map(|it| format!("according to {name}: {it}")));
-                        }
                     }
                     for alarm in health.alarms {
                         if alarm.member == status.name && shown.insert((alarm.member, alarm.kind)) {
@@ -164,9 +215,32 @@ impl Report {
                         }
                     }
                 }
+                _ => {}
             }
         }
         explanations
+    }
+
+    /// Who refuses another member, if that may be why there is no quorum.
+    fn refusals_seen_by(&self, member: &ClusterStatus, health: &ClusterHealth) -> Vec<String> {
+        if self.health.quorum || member.id == self.status.id {
+            return Vec::new();
+        }
+        let refusals = health
+            .typed_problems()
+            .into_iter()
+            .flat_map(|problem| match problem {
+                Problem::NoQuorum(lost) => lost.refusals,
+                _ => Vec::new(),
+            });
+        refusals
+            .map(|refusal| format!("according to {}: {refusal}", member.name))
+            .collect()
+    }
+
+    fn is_heard(&self, id: u64) -> bool {
+        let mut members = self.health.members.iter();
+        members.any(|member| member.id == id && member.heard == Some(true))
     }
 
     fn warnings(&self) -> Vec<&String> {
@@ -256,6 +330,24 @@ impl Report {
             text += "healthy\n";
         }
         text
+    }
+}
+
+/// Waits until all members have acknowledged a message that the leader sent after `started_at`. Returns the names of those
+/// that have not.
+async fn wait_for_acks(
+    client: &ClusterClient,
+    started_at: Instant,
+) -> Result<Vec<String>, CliError> {
+    loop {
+        // Before the request, so that a slow response cannot make an acknowledgement look newer.
+        let elapsed = started_at.elapsed();
+        let members = client.members().await?.body;
+        let unconfirmed = members.not_heard_within(elapsed);
+        if unconfirmed.is_empty() || elapsed >= ACK_TIMEOUT {
+            return Ok(unconfirmed);
+        }
+        tokio::time::sleep(ACK_POLL_INTERVAL).await;
     }
 }
 
