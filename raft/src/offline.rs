@@ -7,3 +7,31 @@
 pub mod backup;
 pub mod recovery;
 pub mod restore;
+
+#[cfg(test)]
+mod tests {
+    use raftlookupd_storage::event::Event;
+    use raftlookupd_storage::registry::values::{PeerInfo, ProducerId};
+
+    /// The events of an nsqd that connects, and registers `orders/billing`.
+    pub(super) fn nsqd_with_channel() -> Vec<Event> {
+        let producer = ProducerId {
+            broadcast_address: "h1".into(),
+            tcp_port: 4150,
+        };
+        let attach = Event::Attach {
+            producer: producer.clone(),
+            remote_address: "h1:50000".into(),
+            info: PeerInfo::default(),
+            at: 1,
+        };
+        vec![
+            attach,
+            Event::Claim {
+                producer,
+                topic: "orders".into(),
+                channel: Some("billing".into()),
+            },
+        ]
+    }
+}

@@ -5,8 +5,6 @@ use std::path::Path;
 
 use raftlookupd_raft::storage::own_files;
 
-use crate::cli::output::{pluralize, print_note};
-
 /// Changes the owner of files that root has created to the service's user, if that user owns the data path. Otherwise
 /// the member may run as root, or as a user in the directory's group, as on OpenShift.
 pub(crate) fn chown_to_owner(data_path: &Path) {
@@ -14,16 +12,5 @@ pub(crate) fn chown_to_owner(data_path: &Path) {
     // The lock file was created by the member's first start.
     if owner(&data_path.join(own_files::LOCK_FILE)) == owner(data_path) {
         own_files::chown_to_dir_owner(data_path);
-    }
-}
-
-/// Warns that a new cluster has inherited nsqds. A real recovery needs them listed, but a rehearsal does not.
-pub(crate) fn warn_of_original_nsqds(count: usize) {
-    if count > 0 {
-        print_note(&format!(
-            "warning: the new cluster starts with {} of the original cluster. If this is a rehearsal or a copy, keep \
-             consumers away from it: they could connect to production's nsqds and take their messages.",
-            pluralize(count, "nsqd")
-        ));
     }
 }

@@ -1,8 +1,11 @@
 //! Inspects a data path that is not in use, and makes a new cluster from it after a lost quorum.
 //!
 //! The new cluster has a different id, so that the remaining members of the old cluster can never take part in it. Its
-//! only member keeps its whole log, so every acknowledged write that this member had received survives. The member
-//! keeps its node id, unless it was being removed. The other members must be added again, with empty data paths.
+//! only member keeps its whole log, so every acknowledged write that this member had received survives. The other
+//! members must be added again, with empty data paths.
+//!
+//! As after a [restore](super::restore), the new cluster lists no nsqd until that nsqd connects. The log therefore goes on
+//! with the removal of all old members, and the member gets a new node id.
 //!
 //! This is also the way to upgrade a cluster whose data paths must be converted (`legacy`).
 
@@ -14,10 +17,11 @@ use std::path::{Path, PathBuf};
 use openraft::{EntryPayload, Membership, StoredMembership as Stored};
 use raftlookupd_storage::data_dir::{FORMAT_FILE, Store};
 use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::fs::durable::disk_space;
 use raftlookupd_storage::registry::db::{RegistrationDb, Totals};
 use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
-use raftlookupd_storage::wal::StoredVote;
+use raftlookupd_storage::wal::{RaftLog, StoredVote};
 use tokio::sync::oneshot;
 
 use crate::cluster_state::identity::{self, Identity, IdentityFile};
@@ -25,6 +29,7 @@ use crate::consensus::data_path;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::StateMachine;
 use crate::error::{Error, Result};
+use crate::offline::restore::first_unused_id;
 use crate::peer::verifier;
 use crate::types::{Entry, LeaderId, LogId, PeerNode, StoredMembership};
 use legacy::LegacyMember;
@@ -59,8 +64,8 @@ struct StoredMember {
     membership: StoredMembership,
     last_log_id: Option<LogId>,
     vote_term: u64,
-    /// A new node id for the member if the registry has recorded its removal, and so refuses its batches.
-    replacement_id: Option<MemberId>,
+    /// The node id that the member gets in a new cluster.
+    unused_id: MemberId,
     totals: Totals,
     last_change: Option<UnixMillis>,
 }
@@ -75,22 +80,28 @@ pub fn inspect(data_path: &Path) -> Result<DataPathInfo> {
         return Ok(member.stored_member.info(data_path));
     }
     // The version that wrote the data may still be needed.
-    let (store, _, member) = open_member(data_path, StateMachine::load_read_only)?;
+    let (store, state_machine, _, member) = open_member(data_path, StateMachine::load_read_only)?;
+    drop(state_machine);
     store.close()?;
     Ok(member.info(data_path))
 }
 
-/// Makes the member the only one of a new cluster. If interrupted, the call can be repeated.
+/// Makes the member the only one of a new cluster. If interrupted, the call can be repeated. The history dates the
+/// change at `now`.
 ///
 /// # Errors
 /// The errors of [`inspect`], and [`Error::Membership`] if the member never belonged to a cluster.
-pub async fn force_new_cluster(data_path: &Path) -> Result<DataPathInfo> {
+pub async fn force_new_cluster(data_path: &Path, now: UnixMillis) -> Result<DataPathInfo> {
     if let Some(mut member) = LegacyMember::open(data_path)? {
         member.stored_member.reset_to_single_member(data_path)?;
+        member.registry.remove_all_nsqds()?;
         member.convert()?;
         return inspect(data_path);
     }
-    let (store, file, mut stored_member) = open_member(data_path, StateMachine::load)?;
+    let (store, state_machine, file, mut stored_member) =
+        open_member(data_path, StateMachine::load)?;
+    let removal = state_machine.state().write(|db| remove_members(db, now))?;
+    drop(state_machine);
     check_space(data_path, REQUIRED_FREE_BYTES)?;
     let id = stored_member.reset_to_single_member(data_path)?;
     // The old cluster's id is replaced first: from here on, this member cannot vote there.
@@ -107,24 +118,68 @@ pub async fn force_new_cluster(data_path: &Path) -> Result<DataPathInfo> {
         committed: false,
     })?;
     let alone = stored_member.membership.membership().clone();
-    let entry = Entry {
-        log_id: LogId::new(LeaderId::new(term, id), next),
-        payload: EntryPayload::Membership(alone),
+    let log_id = |index| LogId::new(LeaderId::new(term, id), index);
+    let entries = [
+        Entry {
+            log_id: log_id(next),
+            payload: EntryPayload::Membership(alone),
+        },
+        Entry {
+            log_id: log_id(next + 1),
+            payload: EntryPayload::Normal(removal.into()),
+        },
+    ];
+    append(&log, &entries).await?;
+    // The only voter has both entries. Unless a start applies them at once, it could serve the old nsqds for a moment.
+    log.save_committed(&encode("a commit point", &Some(log_id(next + 1)))?)?;
+    // The data path stays locked while any handle exists.
+    drop(log);
+    store.close()?;
+    inspect(data_path)
+}
+
+/// Removes all members, with their nsqds, from the registry in memory. Returns the proposal that does the same.
+fn remove_members(
+    db: &mut RegistrationDb,
+    now: UnixMillis,
+) -> raftlookupd_storage::Result<Proposal> {
+    let proposal_of = |leader_events| Proposal {
+        batches: Vec::new(),
+        leader_events,
     };
+    // The history dates a removal by the last tick. This one ages no name, and the first leader sets the retention again.
+    let mut events = vec![Event::ClockTick {
+        at: now,
+        max_elapsed_ms: 0,
+        retention_ms: 0,
+    }];
+    events.extend(
+        db.current_members()
+            .map(|member| Event::RemoveMember { member }),
+    );
+    db.apply(&proposal_of(events.clone()))?;
+    while db.needs_sweep() {
+        db.apply(&proposal_of(vec![Event::Sweep]))?;
+        events.push(Event::Sweep);
+    }
+    Ok(proposal_of(events))
+}
+
+/// Appends entries, and waits until they are durable.
+async fn append(log: &RaftLog, entries: &[Entry]) -> Result<()> {
+    let mut encoded = Vec::new();
+    for entry in entries {
+        encoded.push((entry.log_id.index, encode("a log entry", entry)?));
+    }
     let (done, synced) = oneshot::channel();
-    let bytes = encode("a log entry", &entry)?;
-    log.append(vec![(next, bytes)], move |outcome| {
+    log.append(encoded, move |outcome| {
         // Only this function waits.
         let _ = done.send(outcome);
     })?;
     let synced = synced.await.map_err(|error| error.to_string());
     synced
         .and_then(|outcome| outcome.map_err(|error| error.to_string()))
-        .map_err(Error::StorageFailed)?;
-    // The data path stays locked while any handle exists.
-    drop(log);
-    store.close()?;
-    inspect(data_path)
+        .map_err(Error::StorageFailed)
 }
 
 impl StoredMember {
@@ -153,12 +208,7 @@ impl StoredMember {
     /// Records the state of the registry after the whole log is applied.
     fn record_registry(&mut self, db: &RegistrationDb) {
         self.totals = db.totals();
-        let own = self.identity.membership.as_ref();
-        let removed = own.filter(|own| db.member(own.id).is_some_and(|row| row.removed));
-        self.replacement_id = removed.map(|own| {
-            let known = self.membership.nodes().map(|(id, _)| *id);
-            known.chain(db.max_member_id()).max().unwrap_or(own.id) + 1
-        });
+        self.unused_id = first_unused_id(&self.membership, db);
     }
 
     /// Makes the member the only one of a cluster of its own. Returns its node id.
@@ -167,26 +217,31 @@ impl StoredMember {
             let why = "its member never belonged to a cluster";
             return Err(unrecoverable_error(data_path, why));
         };
-        let known = self.membership.membership().get_node(&own.id);
+        // An interrupted call has changed the node id, but not the instance.
+        let mut nodes = self.membership.nodes().map(|(_, node)| node);
+        let known = nodes.find(|node| node.instance == self.identity.instance);
         let node = known.cloned().unwrap_or_else(|| PeerNode {
             name: self.identity.name.clone(),
             address: String::new(),
             instance: self.identity.instance,
         });
-        own.id = self.replacement_id.unwrap_or(own.id);
+        drop(nodes);
+        own.id = self.unused_id;
         own.cluster = rand::random();
-        own.initial_members = None;
-        let alone = Membership::new(vec![[own.id].into()], BTreeMap::from([(own.id, node)]));
+        let nodes = BTreeMap::from([(own.id, node)]);
+        // A member that has begun alone opens no peer port unless it is configured to.
+        own.initial_members = Some(nodes.clone());
+        let alone = Membership::new(vec![[own.id].into()], nodes);
         self.membership = Stored::new(None, alone);
         Ok(own.id)
     }
 }
 
-/// Opens a data path exclusively, and reads its member.
+/// Opens a data path exclusively, and reads its member. The registry in memory has the whole log applied.
 fn open_member(
     data_path: &Path,
     load: fn(&Store, &LogStore) -> raftlookupd_storage::Result<StateMachine>,
-) -> Result<(Store, IdentityFile, StoredMember)> {
+) -> Result<(Store, StateMachine, IdentityFile, StoredMember)> {
     let exists = |name: &str| data_path.join(name).exists();
     if !exists(identity::FILE_NAME) || !exists(FORMAT_FILE) {
         let why = "it does not contain a complete member";
@@ -201,7 +256,7 @@ fn open_member(
         membership: state_machine.membership(),
         last_log_id: state_machine.state().applied_log_id(),
         vote_term: store.log().vote()?.map_or(0, |vote| vote.term),
-        replacement_id: None,
+        unused_id: 0,
         totals: Totals::default(),
         last_change: None,
     };
@@ -209,7 +264,7 @@ fn open_member(
     state_machine
         .state()
         .read(|db| stored_member.record_registry(db));
-    Ok((store, file, stored_member))
+    Ok((store, state_machine, file, stored_member))
 }
 
 /// Applies the rest of the log to the registry in memory, since the tables lag behind it.
@@ -281,21 +336,24 @@ fn unrecoverable_error(data_path: &Path, why: &str) -> Error {
 mod tests {
     //! Tests making a new cluster from data paths that were written without a process.
 
-    use raftlookupd_storage::event::{Event, Proposal};
     use raftlookupd_storage::record_file::RecordFile;
+    use raftlookupd_storage::registry::history::Action;
 
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
-    use crate::tests::fixtures::{load_verifier, node, verify_new_process};
+    use crate::offline::tests::nsqd_with_channel;
+    use crate::tests::fixtures::{first_batch, load_verifier, node, verify_new_process};
 
-    /// Writes the data path of a member that belongs to a cluster of three, with this event in its log.
+    const NOW: UnixMillis = 1_000_000;
+
+    /// Writes the data path of a member that belongs to a cluster of three, with an nsqd and this event in its log.
     async fn write(data_path: &Path, id: MemberId, event: Event) {
         let store = Store::open(data_path).unwrap();
         let members = [1, 2, 3].map(|id| (id, node(id)));
         let membership = Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(members));
         let proposal = Proposal {
+            batches: vec![first_batch(1, nsqd_with_channel())],
             leader_events: vec![event],
-            ..Proposal::default()
         };
         let payloads = [
             EntryPayload::Membership(membership),
@@ -303,15 +361,11 @@ mod tests {
         ];
         let entries = (0..).zip(payloads).map(|(index, payload)| {
             let log_id = LogId::new(LeaderId::new(1, 1), index);
-            let entry = Entry { log_id, payload };
-            (index, encode("a log entry", &entry).unwrap())
+            Entry { log_id, payload }
         });
-        let (done, synced) = oneshot::channel();
-        let appended = store
-            .log()
-            .append(entries.collect(), |outcome| done.send(outcome).unwrap());
-        appended.unwrap();
-        synced.await.unwrap().unwrap();
+        append(&store.log(), &Vec::from_iter(entries))
+            .await
+            .unwrap();
         store.close().unwrap();
         let identity = Identity {
             instance: node(id).instance,
@@ -326,20 +380,51 @@ mod tests {
         IdentityFile::new(data_path).save(&identity).unwrap();
     }
 
-    /// The registry refuses the batches of a removed member, so it could never register anything again.
     #[tokio::test]
-    async fn a_member_that_was_being_removed_gets_another_id() {
-        for (removed, expected) in [(2, 3), (3, 4)] {
+    async fn the_member_gets_an_unused_id_and_keeps_its_address_also_at_a_repetition() {
+        for (removed, expected) in [(2, 4), (8, 9)] {
             let dir = tempfile::tempdir().unwrap();
-            let event = Event::RemoveMember { member: removed };
-            write(dir.path(), 3, event).await;
-            let contents = force_new_cluster(dir.path()).await.unwrap();
-            let (cluster, id) = contents.cluster_node_id.unwrap();
-            assert_ne!(cluster, format!("{:032x}", 7));
-            assert_eq!(id, expected);
-            let members: Vec<_> = contents.members.into_keys().collect();
-            assert_eq!(members, [expected]);
+            write(dir.path(), 3, Event::RemoveMember { member: removed }).await;
+            for expected in [expected, expected + 1] {
+                let contents = force_new_cluster(dir.path(), NOW).await.unwrap();
+                let (cluster, id) = contents.cluster_node_id.unwrap();
+                assert_ne!(cluster, format!("{:032x}", 7));
+                assert_eq!(id, expected);
+                let PeerNode { name, address, .. } = node(3);
+                assert_eq!(contents.members, [(id, (name, address, true))].into());
+            }
         }
+    }
+
+    #[tokio::test]
+    async fn the_nsqds_are_removed_before_the_first_start_and_at_the_time_of_the_recovery() {
+        let dir = tempfile::tempdir().unwrap();
+        let tick = Event::ClockTick {
+            at: 5,
+            max_elapsed_ms: 0,
+            retention_ms: 0,
+        };
+        write(dir.path(), 3, tick).await;
+        assert_eq!(inspect(dir.path()).unwrap().totals.producers, 1);
+        let contents = force_new_cluster(dir.path(), NOW).await.unwrap();
+        let Totals {
+            topics,
+            channels,
+            producers,
+            ..
+        } = contents.totals;
+        assert_eq!((topics, channels, producers), (1, 1, 0));
+
+        let (store, state_machine, ..) =
+            open_member(dir.path(), StateMachine::load_read_only).unwrap();
+        let committed = store.log().committed().unwrap().unwrap();
+        let committed: Option<LogId> = decode("a commit point", &committed).unwrap();
+        assert_eq!(committed.unwrap().index, contents.last_entry.1);
+        let (history, _) = state_machine
+            .state()
+            .read(|db| db.history(&Default::default(), 1));
+        let (_, last) = &history[0];
+        assert_eq!((last.action, last.at), (Action::Removed, NOW));
     }
 
     #[test]
@@ -357,28 +442,16 @@ mod tests {
         let (file, mut identity) = IdentityFile::read(dir.path()).unwrap();
         identity.membership = None;
         file.save(&identity).unwrap();
-        let error = force_new_cluster(dir.path()).await.unwrap_err().to_string();
+        let error = force_new_cluster(dir.path(), NOW)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("never belonged to a cluster"), "{error}");
         let contents = inspect(dir.path()).unwrap();
         assert_eq!(
             (contents.cluster_node_id, contents.last_entry),
             (None, (1, 1))
         );
-    }
-
-    #[tokio::test]
-    async fn the_new_id_of_a_removed_member_was_never_used() {
-        let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), 3, Event::RemoveMember { member: 3 }).await;
-        let (_, _, mut member) = open_member(dir.path(), StateMachine::load_read_only).unwrap();
-        let mut db = RegistrationDb::new();
-        let removals = Proposal {
-            leader_events: [3, 8].map(|member| Event::RemoveMember { member }).into(),
-            ..Proposal::default()
-        };
-        db.apply(&removals).unwrap();
-        member.record_registry(&db);
-        assert_eq!(member.replacement_id, Some(9));
     }
 
     #[tokio::test]
@@ -401,11 +474,10 @@ mod tests {
         let load_peers = || load_verifier(3, dir.path());
         verify_new_process(&load_peers(), 2).await;
 
-        let contents = force_new_cluster(dir.path()).await.unwrap();
-        assert_eq!((contents.vote_term, contents.last_entry), (9, (9, 2)));
+        let contents = force_new_cluster(dir.path(), NOW).await.unwrap();
+        assert_eq!((contents.vote_term, contents.last_entry), (9, (9, 3)));
         assert!(load_peers().known_addresses().is_empty());
-        let (_, identity) = IdentityFile::read(dir.path()).unwrap();
-        assert_eq!(identity.membership.unwrap().initial_members, None);
+        assert!(identity::is_single_member(dir.path()).unwrap());
     }
 
     #[tokio::test]

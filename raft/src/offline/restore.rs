@@ -6,10 +6,10 @@
 //!
 //! - The new id always differs from that of the backed-up cluster, so that its members, should they
 //!   still run, can never take part.
-//! - A member that had the same name in the old cluster keeps its node id, and with it the attachments of its nsqds,
-//!   which stay listed as after a restart. The new leader removes the attachments of other members. A member that was
-//!   being removed gets a new id, because the registry refuses batches with the old id.
-//! - Other names get node ids that no member ever had.
+//! - The new cluster has no nsqds. It may be a copy beside the original, whose consumers would take the original's messages.
+//!   After a real restore, each nsqd is listed when it reconnects, as at a new nsqlookupd.
+//! - All members get node ids that no member ever had. The first leader finds the old members in the registry, and records
+//!   their removal with the time of that start.
 //!
 //! The identity is written last. A data path without it is refused, so an interrupted restore never
 //! starts as an incomplete member.
@@ -59,15 +59,6 @@ pub struct RestoreSummary {
     pub totals: Totals,
 }
 
-/// The members of the backed-up cluster.
-struct OldMembers<'a> {
-    membership: &'a StoredMembership,
-    /// The highest node id in the registry, which includes removed members.
-    max_member_id: Option<MemberId>,
-    /// Whether the registry has recorded the removal of a member. The membership may still contain it.
-    is_removed: &'a dyn Fn(MemberId) -> bool,
-}
-
 /// Everything that all members must agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct NewCluster {
@@ -87,7 +78,8 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<R
     }
     check_unused(&plan.data_path)?;
     let origin = backup.origin().clone();
-    let decoded = backup.load()?;
+    let mut decoded = backup.load()?;
+    decoded.db.remove_all_nsqds()?;
     let applied_state = AppliedState::decode(&decoded.applied_state)?;
     let last = applied_state
         .last_applied
@@ -95,15 +87,9 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<R
         .ok_or_else(|| {
             Error::Membership("the backup's header names a different log entry".into())
         })?;
-    let old_members = OldMembers {
-        membership: &applied_state.membership,
-        max_member_id: decoded.db.max_member_id(),
-        is_removed: &|id| decoded.db.member(id).is_some_and(|row| row.removed),
-    };
-    let new_cluster = NewCluster::derive(&origin, &old_members, plan)?;
+    let first_id = first_unused_id(&applied_state.membership, &decoded.db);
+    let new_cluster = NewCluster::derive(&origin, first_id, plan)?;
     let id = new_cluster.id_of(&plan.name)?;
-    // The first start will raise it.
-    let incarnation = decoded.db.member(id).map_or(0, |row| row.incarnation);
     let store = Store::open(&plan.data_path)?;
     let voters = new_cluster.members.keys().copied().collect();
     let membership = Membership::new(vec![voters], new_cluster.members.clone());
@@ -113,11 +99,12 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<R
     IdentityFile::new(&plan.data_path).save(&Identity {
         instance,
         name: plan.name.clone(),
-        incarnation,
+        incarnation: 0,
         membership: Some(OwnMembership {
             cluster: new_cluster.cluster,
             id,
-            initial_members: None,
+            // A member that has begun alone opens no peer port unless it is configured to.
+            initial_members: Some(new_cluster.members.clone()).filter(|members| members.len() == 1),
         }),
     })?;
     Ok(RestoreSummary {
@@ -126,6 +113,15 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<R
         index: last.index,
         totals: decoded.db.totals(),
     })
+}
+
+/// The lowest node id that no member of the old cluster has ever had. The registry also knows the removed members.
+pub(super) fn first_unused_id(membership: &StoredMembership, db: &RegistrationDb) -> MemberId {
+    let used = membership
+        .nodes()
+        .map(|(id, _)| *id)
+        .chain(db.max_member_id());
+    used.max().map_or(1, |last| last + 1)
 }
 
 /// Fills a new data path: writes a vote, the tables, a snapshot file, and a log that begins after it, in this
@@ -159,33 +155,8 @@ pub(crate) fn initialize_data_path(
 }
 
 impl NewCluster {
-    fn derive(
-        origin: &BackupOrigin,
-        old_members: &OldMembers<'_>,
-        plan: &RestorePlan,
-    ) -> Result<NewCluster> {
-        let old: BTreeMap<MemberId, &PeerNode> = old_members
-            .membership
-            .nodes()
-            .map(|(id, node)| (*id, node))
-            .collect();
-        let last_old = old.last_key_value().map(|(id, _)| *id);
-        let mut next = last_old
-            .max(old_members.max_member_id)
-            .map_or(1, |last| last + 1);
-        let mut members = BTreeMap::new();
-        for (name, address) in &plan.members {
-            // If a member was being replaced, both nodes are recorded; the newer one has the
-            // sessions.
-            let mut newest_first = old.iter().rev();
-            let kept = newest_first
-                .find(|(id, node)| node.name == *name && !(old_members.is_removed)(**id));
-            let id = kept.map_or(next, |(id, _)| *id);
-            if kept.is_none() {
-                next += 1;
-            }
-            members.insert(id, (name, address));
-        }
+    fn derive(origin: &BackupOrigin, first_id: MemberId, plan: &RestorePlan) -> Result<NewCluster> {
+        let members: BTreeMap<MemberId, _> = (first_id..).zip(&plan.members).collect();
         let seed = encode("a new cluster", &(origin, &members, &plan.token))?;
         let cluster = row_hash(b"cluster", &seed);
         if cluster == origin.cluster {
@@ -241,65 +212,21 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::offline::tests::nsqd_with_channel;
     use crate::tests::fixtures::{first_batch, node};
     use crate::types::LeaderId;
 
     const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 
-    /// The backed-up cluster. Some of its members were replaced or removed earlier.
-    #[derive(Clone)]
-    struct OldCluster {
-        origin: BackupOrigin,
-        membership: StoredMembership,
-        used_ids: BTreeSet<MemberId>,
-        last_known: Option<MemberId>,
-        /// Members whose removal was interrupted: they are in the membership.
-        removed: BTreeSet<MemberId>,
-    }
-
-    fn random_old_cluster(random: &mut StdRng) -> OldCluster {
-        let (mut members, mut used_ids) = (BTreeMap::new(), BTreeSet::new());
-        for id in 1..=random.random_range(1..9) {
-            used_ids.insert(id);
-            if random.random_bool(0.6) {
-                let name = NAMES.choose(random).unwrap();
-                let node = PeerNode {
-                    name: name.to_string(),
-                    address: format!("old-{name}:4162"),
-                    instance: random.random(),
-                };
-                members.insert(id, node);
-            }
-        }
-        let voters = members.keys().copied().collect();
-        let last = LogId::new(LeaderId::new(random.random_range(1..9), 1), 50);
-        let last_known = used_ids
-            .iter()
-            .copied()
-            .filter(|_| random.random_bool(0.8))
-            .max();
-        // An id that is neither in the membership nor in the registry was never used.
-        let known = last_known.max(members.last_key_value().map(|(id, _)| *id));
-        used_ids.retain(|id| Some(*id) <= known);
-        let removed = members
-            .keys()
-            .copied()
-            .filter(|_| random.random_bool(0.2))
-            .collect();
-        OldCluster {
-            origin: BackupOrigin {
-                cluster: random.random(),
-                member: "a".into(),
-                index: 50,
-                term: last.leader_id.term,
-                state_hash: random.random(),
-                taken_at: random.random(),
-                stale: false,
-            },
-            membership: StoredMembership::new(Some(last), Membership::new(vec![voters], members)),
-            used_ids,
-            last_known,
-            removed,
+    fn random_origin(random: &mut StdRng) -> BackupOrigin {
+        BackupOrigin {
+            cluster: random.random(),
+            member: "a".into(),
+            index: 50,
+            term: random.random_range(1..9),
+            state_hash: random.random(),
+            taken_at: random.random(),
+            stale: false,
         }
     }
 
@@ -317,22 +244,17 @@ mod tests {
         }
     }
 
-    fn derive_cluster(old_cluster: &OldCluster, plan: &RestorePlan) -> NewCluster {
-        let known = OldMembers {
-            membership: &old_cluster.membership,
-            max_member_id: old_cluster.last_known,
-            is_removed: &|id| old_cluster.removed.contains(&id),
-        };
-        NewCluster::derive(&old_cluster.origin, &known, plan).unwrap()
+    fn derive_cluster(origin: &BackupOrigin, plan: &RestorePlan) -> NewCluster {
+        NewCluster::derive(origin, 4, plan).unwrap()
     }
 
     #[test]
-    fn all_members_agree_and_no_node_id_is_used_twice() {
-        for seed in 0..2_000 {
+    fn all_members_derive_the_same_cluster() {
+        for seed in 0..200 {
             let random = &mut StdRng::seed_from_u64(seed);
-            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
-            let derived = derive_cluster(&old_cluster, &plan);
-            assert_ne!(derived.cluster, old_cluster.origin.cluster);
+            let (origin, plan) = (random_origin(random), plan(random));
+            let derived = derive_cluster(&origin, &plan);
+            assert_ne!(derived.cluster, origin.cluster);
             let named: BTreeMap<&str, (&MemberId, &PeerNode)> = derived
                 .members
                 .iter()
@@ -348,24 +270,10 @@ mod tests {
                     data_path: format!("/data/{name}").into(),
                     ..plan.clone()
                 };
-                assert_eq!(derive_cluster(&old_cluster, &here), derived, "seed {seed}");
+                assert_eq!(derive_cluster(&origin, &here), derived, "seed {seed}");
                 assert_eq!(derived.id_of(name).unwrap(), *id);
                 assert_eq!(node.address, plan.members[name]);
                 assert!(instances.insert(node.instance), "seed {seed}");
-                let old: Vec<MemberId> = old_cluster
-                    .membership
-                    .nodes()
-                    .filter(|(id, node)| node.name == name && !old_cluster.removed.contains(id))
-                    .map(|(id, _)| *id)
-                    .collect();
-                if old.is_empty() {
-                    assert!(
-                        !old_cluster.used_ids.contains(id),
-                        "seed {seed}: {name} is {id}"
-                    );
-                } else {
-                    assert!(old.contains(id), "seed {seed}: {name} is {id}");
-                }
             }
         }
     }
@@ -374,20 +282,20 @@ mod tests {
     fn any_difference_makes_another_cluster() {
         for seed in 0..200 {
             let random = &mut StdRng::seed_from_u64(seed);
-            let (old_cluster, plan) = (random_old_cluster(random), plan(random));
-            let derived = derive_cluster(&old_cluster, &plan);
+            let (origin, plan) = (random_origin(random), plan(random));
+            let derived = derive_cluster(&origin, &plan);
             let (mut token, mut moved, mut fewer) = (plan.clone(), plan.clone(), plan.clone());
             token.token = "again".into();
             moved
                 .members
                 .insert(plan.name.clone(), "elsewhere:1".into());
             fewer.members.insert("z".into(), "z:1".into());
-            let mut later = old_cluster.clone();
-            later.origin.taken_at = later.origin.taken_at.wrapping_add(1);
+            let mut later = origin.clone();
+            later.taken_at = later.taken_at.wrapping_add(1);
             let others = [
-                derive_cluster(&old_cluster, &token),
-                derive_cluster(&old_cluster, &moved),
-                derive_cluster(&old_cluster, &fewer),
+                derive_cluster(&origin, &token),
+                derive_cluster(&origin, &moved),
+                derive_cluster(&origin, &fewer),
                 derive_cluster(&later, &plan),
             ];
             for other in others {
@@ -419,7 +327,7 @@ mod tests {
         );
         let last = LogId::new(LeaderId::new(1, 1), 50);
         initialize_data_path(&store, &db, last, Membership::default(), 1).unwrap();
-        let (mut origin, mut plan) = (random_old_cluster(random).origin, plan(random));
+        let (mut origin, mut plan) = (random_origin(random), plan(random));
         plan.data_path = dir.path().join("new");
         let listed = plan.name.clone();
         let mut restore_as = |name: &str, index| {
@@ -443,12 +351,12 @@ mod tests {
         restore_as(&listed, 50).unwrap();
     }
 
-    /// A backup at entry 50 of term 3, with m1 to m3 in its membership. Member 1 is in its sixth incarnation. The registry
-    /// has recorded the removals of members 3 and 5.
+    /// A backup at entry 50 of term 3, with m1 to m3 in its membership. Member 1 has an nsqd with a channel. The
+    /// registry has recorded the removals of members 3 and 5.
     fn backup_with_removed_members() -> Vec<u8> {
         let mut db = RegistrationDb::new();
         let proposal = Proposal {
-            batches: vec![first_batch(6, Vec::new())],
+            batches: vec![first_batch(6, nsqd_with_channel())],
             leader_events: [3, 5].map(|member| Event::RemoveMember { member }).into(),
         };
         db.apply(&proposal).unwrap();
@@ -487,12 +395,24 @@ mod tests {
     }
 
     #[test]
-    fn no_member_gets_an_id_whose_removal_the_registry_has_recorded() {
+    fn all_members_get_unused_ids_and_the_same_registry_without_nsqds() {
         let backup = backup_with_removed_members();
-        for (name, id) in [("m3", 6), ("n", 7)] {
+        let mut hashes = BTreeSet::new();
+        for (name, id) in [("m1", 6), ("m3", 7), ("n", 8)] {
             let dir = tempfile::tempdir().unwrap();
-            assert_eq!(restore_member(&backup, dir.path(), name).unwrap().id, id);
+            let restored = restore_member(&backup, dir.path(), name).unwrap();
+            assert_eq!(restored.id, id);
+            let Totals {
+                topics,
+                channels,
+                producers,
+                ..
+            } = restored.totals;
+            assert_eq!((topics, channels, producers), (1, 1, 0));
+            let store = Store::open(dir.path()).unwrap();
+            hashes.insert(store.snapshots().open_checked(50).unwrap().1.state_hash);
         }
+        assert_eq!(hashes.len(), 1);
     }
 
     #[test]
@@ -504,7 +424,7 @@ mod tests {
 
         let (_, identity) = IdentityFile::read(dir.path()).unwrap();
         let own = identity.membership.unwrap();
-        assert_eq!((own.id, identity.incarnation), (1, 6));
+        assert_eq!((own.id, identity.incarnation), (6, 0));
         assert_ne!(own.cluster, 7);
         let store = Store::open(dir.path()).unwrap();
         assert_eq!(store.log().vote().unwrap().unwrap().term, 4);
@@ -513,8 +433,8 @@ mod tests {
         let membership = AppliedState::decode(&header.applied_state)
             .unwrap()
             .membership;
-        assert_eq!(Vec::from_iter(membership.voter_ids()), [1, 6, 7]);
-        let recorded = membership.membership().get_node(&1).unwrap();
+        assert_eq!(Vec::from_iter(membership.voter_ids()), [6, 7, 8]);
+        let recorded = membership.membership().get_node(&6).unwrap();
         assert_eq!(recorded.instance, identity.instance);
     }
 }

@@ -24,7 +24,7 @@ use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
 use crate::cli::client::token::Token;
-use crate::cli::data_path::{chown_to_owner, warn_of_original_nsqds};
+use crate::cli::data_path::chown_to_owner;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
 use crate::error::{CliError, Error, FailureKind};
@@ -58,9 +58,7 @@ pub(crate) async fn run_restore(command: RestoreCommand) -> Result<(), CliError>
     let restored = restore(backup, &plan);
     chown_to_owner(&plan.data_path);
     let restored = restored?;
-    print_text(&describe_restore(&plan, &restored))?;
-    warn_of_original_nsqds(restored.totals.producers);
-    Ok(())
+    print_text(&describe_restore(&plan, &restored))
 }
 
 fn describe_restore(plan: &RestorePlan, restored: &RestoreSummary) -> String {
@@ -156,11 +154,10 @@ producers [{broadcast_address, hostname, tcp_port, http_port, version, remote_ad
 
 /// Restores a backup into the data path of one member of a new cluster
 ///
-/// Run it once for each member, with the same FILE, --initial-cluster and --token, and with that
+/// Run it once for each member, with the same version, FILE, --initial-cluster and --token, and with that
 /// member's --name. Then start the members with the same --initial-cluster. They form a new cluster
-/// with a new cluster id, so members of the old cluster cannot take part. Members that keep their
-/// name keep their nsqds listed, as after a restart; all other nsqds are listed again when they
-/// connect.
+/// with a new cluster id, so members of the old cluster cannot take part. The new cluster has the
+/// topics, channels and declarations of the backup, and lists each nsqd once that nsqd has connected.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

@@ -12,12 +12,12 @@ use raftlookupd_raft::storage::own_files;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::data_path::{chown_to_owner, warn_of_original_nsqds};
+use crate::cli::data_path::chown_to_owner;
 use crate::cli::output::{
     OutputFormat, format_fields, format_registry_size, format_utc, print_result, print_text,
 };
 use crate::error::{CliError, Error};
-use crate::text::durations::format_duration;
+use crate::text::durations::{format_duration, unix_millis};
 
 /// Shows what the data paths of stopped members hold, and makes a new cluster from one of them
 ///
@@ -41,7 +41,8 @@ pub(crate) struct RecoverCommand {
     /// The data path of a stopped member; may be repeated
     #[arg(long, required = true, value_name = "DIR")]
     data_path: Vec<PathBuf>,
-    /// Create a new single-member cluster from this member, keeping its registry
+    /// Create a new single-member cluster from this member, keeping its topics and channels. Each nsqd is listed
+    /// again when it connects
     #[arg(long)]
     force_new_cluster: bool,
     /// Move the member's data into a subdirectory of its data path, so that the member starts as a new member
@@ -71,7 +72,7 @@ pub(crate) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
     let mut all = Vec::new();
     for data_path in &recover.data_path {
         let contents = if recover.force_new_cluster {
-            force_new_cluster(data_path).await
+            force_new_cluster(data_path, unix_millis()).await
         } else {
             inspect(data_path)
         };
@@ -84,11 +85,7 @@ pub(crate) async fn run(recover: RecoverCommand) -> Result<(), CliError> {
         (OutputFormat::Table, false) => report.to_table(SystemTime::now()) + &report.advice(),
         (OutputFormat::Table, true) => report.to_table(SystemTime::now()) + &report.next_steps(),
     };
-    print_text(&text)?;
-    if recover.force_new_cluster {
-        warn_of_original_nsqds(all.iter().map(|contents| contents.totals.producers).sum());
-    }
-    Ok(())
+    print_text(&text)
 }
 
 fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {

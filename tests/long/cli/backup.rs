@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::UNIX_EPOCH;
 
 use crate::support::cli::{CommandOutput, program_command, run_cli, run_command, run_program};
 use crate::support::cluster::Cluster;
@@ -98,7 +99,7 @@ fn a_backup_from_a_follower_under_load_restores_a_new_three_member_cluster() {
     assert_ne!(ids[0], follower.cluster_id());
     for member in &new.members {
         assert_eq!(member.wait_for_topics(), exported_topics);
-        assert_eq!(member.lookup("orders"), Some(vec!["host".to_string()]));
+        assert_eq!(member.lookup("orders"), Some(Vec::new()));
         let status = member.status().unwrap();
         assert_eq!(status["members"].as_array().unwrap().len(), 3);
     }
@@ -131,11 +132,29 @@ fn a_backup_is_restored_to_a_single_member_with_another_name() {
     let _nsqd = old.members[0].register_nsqd("host", "orders", "billing");
     backup(&old.members[1], &file, &[]).expect_code(0);
     let mut solo = Member::new("solo", dir.path());
-    restore(&solo, &file).expect_stderr(0, "1 nsqd of the original cluster");
+    solo.peer_port = 0;
+    let restored_at = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    restore(&solo, &file).expect_stdout(0, "0 nsqds");
     solo.start();
     assert_eq!(solo.wait_for_topics(), ["orders"]);
-    // The nsqd was connected to a member that is not part of the new cluster, so it may not be running.
-    solo.wait_until_lists("orders", &[]);
+    assert_eq!(solo.lookup("orders"), Some(Vec::new()));
+    assert!(!solo.log().contains("PEERS: listening"), "{}", solo.log());
+    // The history dates the removal of the three old members after the backup.
+    let removals = wait_for("the old members are removed", || {
+        let events = solo.get("/events")?.json()["events"].as_array()?.clone();
+        let removals = Vec::from_iter(
+            events
+                .into_iter()
+                .filter(|event| event["event"] == "removed"),
+        );
+        (removals.len() == 3).then_some(removals)
+    });
+    for removal in removals {
+        assert!(
+            removal["at_ms"].as_u64().unwrap() >= restored_at,
+            "{removal}"
+        );
+    }
     let _nsqd = solo.register_nsqd("host", "orders", "billing");
     assert_eq!(solo.lookup("orders"), Some(vec!["host".to_string()]));
     // A different cluster from the same backup.
@@ -179,8 +198,11 @@ fn a_backup_of_the_first_format_is_restored() {
         member.wait_for_topics(),
         ["orders", "topic-00000", "topic-00001", "topic-00002"]
     );
-    let listed = member.lookup("topic-00002");
-    assert_eq!(listed, Some(vec!["nsqd1".to_string()]));
+    assert_eq!(
+        export(FORMAT_1_BACKUP)["producers"][0]["broadcast_address"],
+        "nsqd1"
+    );
+    assert_eq!(member.lookup("topic-00002"), Some(Vec::new()));
     let response = member.get("/channels?topic=orders").unwrap().json();
     assert_eq!(response["channels"], serde_json::json!(["billing"]));
 }

@@ -326,7 +326,7 @@ fn a_restored_copy_does_not_touch_the_nsqds_of_the_original() {
     .expect_code(0);
     copy.start_and_wait();
     for command in [&format!("{apply} --on-nsqds"), &format!("{DELETE} --force")] {
-        copy.cli(command).expect_stderr(1, "it is not connected");
+        assert_contains(&copy.cli(command).stderr, "this cluster lists no nsqd");
     }
     assert_eq!(nsqd.state().requests, [""; 0]);
 }

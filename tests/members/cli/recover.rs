@@ -56,7 +56,6 @@ fn the_survivor_of_a_lost_quorum_bootstraps_a_new_cluster_with_the_registry() {
 
     let text = recovery_report(&[&survivors_path], &["--force-new-cluster"]);
     assert!(!text.contains(&before), "{text}");
-    assert!(!text.contains("consumers"), "{text}");
 
     // A returning member of the old cluster is refused.
     cluster.members[survivor].start();
@@ -142,12 +141,14 @@ fn set_aside_leaves_the_files_of_other_programs_alone() {
 }
 
 #[test]
-fn a_new_cluster_that_inherits_nsqds_causes_a_warning() {
+fn a_new_cluster_lists_an_nsqd_only_once_it_has_connected() {
     let mut member = Member::start_single(&[]);
-    let _nsqd = member.register_nsqd("h1", "orders", "");
-    member.create_topic("mails");
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
     member.kill();
-    assert!(!recovery_report(&[&member.data_path], &[]).contains("warning"));
-    recover(&[&member.data_path], &["--force-new-cluster"])
-        .expect_stderr(0, "1 nsqd of the original cluster");
+    recover(&[&member.data_path], &["--force-new-cluster"]).expect_stdout(0, "0 nsqds");
+    member.start();
+    let first = member.get_with_retry("/lookup?topic=orders&consistency=stale");
+    assert_eq!(first.body, r#"{"channels":["billing"],"producers":[]}"#);
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
+    assert_eq!(member.linearizable_lookup("orders"), ["h1"]);
 }

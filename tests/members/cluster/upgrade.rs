@@ -211,7 +211,12 @@ fn a_cluster_of_format_3_is_converted_on_request() {
     recover(&["--force-new-cluster"]);
     member.start_and_wait();
     let expected = std::fs::read_to_string(fixture.join("contents.json")).unwrap();
-    let expected: RegistryContents = serde_json::from_str(&expected).unwrap();
+    let mut expected: RegistryContents = serde_json::from_str(&expected).unwrap();
+    // The new cluster has no nsqds yet, and ephemeral names exist only while an nsqd has them.
+    expected.topics.retain(|topic, channels| {
+        channels.retain(|channel| !channel.ends_with("#ephemeral"));
+        !topic.ends_with("#ephemeral")
+    });
     assert_eq!(registry_contents(&member).topics, expected.topics);
 }
 

@@ -40,7 +40,7 @@ enum LegacyPayload {
 pub(super) struct LegacyMember {
     conversion: Conversion,
     pub(super) stored_member: StoredMember,
-    registry: RegistrationDb,
+    pub(super) registry: RegistrationDb,
 }
 
 /// Converts a data path of format 3 whose member was alone.
@@ -100,7 +100,7 @@ impl LegacyMember {
             membership,
             last_log_id: last,
             vote_term: stored.vote.map_or(0, |vote| vote.term),
-            replacement_id: None,
+            unused_id: 0,
             totals: Totals::default(),
             last_change,
         };

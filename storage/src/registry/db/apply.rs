@@ -108,17 +108,7 @@ impl<'a> ProposalApplier<'a> {
                 break true;
             }
         };
-        db.state_hash = self.change_set.state_hash;
-        apply_delta(
-            &mut db.claim_count,
-            &mut self.change_set.claim_delta,
-            "claims",
-        )?;
-        apply_delta(
-            &mut db.channel_count,
-            &mut self.change_set.channel_delta,
-            "channels",
-        )?;
+        db.update_totals(&mut self.change_set)?;
         if cfg!(debug_assertions) && is_last {
             db.check_sampled()?;
         }
@@ -270,6 +260,38 @@ fn apply_delta(total: &mut usize, delta: &mut isize, what: &str) -> Result<()> {
 }
 
 impl RegistrationDb {
+    /// Removes all nsqds, with their claims and ephemeral names, from the registry of a new cluster. The result depends on
+    /// nothing but the registry. The history gets no entry, because the registry's clock still has the time of the old
+    /// cluster.
+    ///
+    /// # Errors
+    /// As [`RegistrationDb::apply`].
+    pub fn remove_all_nsqds(&mut self) -> Result<()> {
+        let mut change_set = ChangeSet::default();
+        change_set.state_hash = self.state_hash;
+        while !self.attachments.is_empty() {
+            change_set.begin_event();
+            let mut members = self.members.values();
+            match members.find_map(|member| member.attachments.first()) {
+                Some(&(_, number)) => self.end_attachment(number, &mut change_set)?,
+                None => self.sweep(&mut change_set)?,
+            }
+            drop(change_set.take());
+        }
+        self.update_totals(&mut change_set)
+    }
+
+    /// Takes over the state hash and the counts from the changes that were made.
+    fn update_totals(&mut self, change_set: &mut ChangeSet) -> Result<()> {
+        self.state_hash = change_set.state_hash;
+        apply_delta(&mut self.claim_count, &mut change_set.claim_delta, "claims")?;
+        apply_delta(
+            &mut self.channel_count,
+            &mut change_set.channel_delta,
+            "channels",
+        )
+    }
+
     /// Applies one event, and records its effect in the history.
     fn apply_and_record(
         &mut self,
@@ -479,5 +501,41 @@ impl RegistrationDb {
             }
         }
         Ok(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::registry::fixture::{Fixture, assert_reloads, claim, declare, vacate};
+
+    #[test]
+    fn a_new_cluster_keeps_durable_names_and_the_history_but_no_nsqd() {
+        let mut fixture = Fixture::with_history();
+        fixture.register(&[1, 2], "h1", ("orders", Some("billing")));
+        fixture.register(&[2], "h2", ("orders", Some("tail#ephemeral")));
+        fixture.register(&[2], "h3", ("orders", None));
+        fixture.apply_accepted(2, vacate("h3", 1));
+        fixture.apply_accepted(1, declare("shop", ("mails", Some("audit")), true));
+        // More than one event may remove.
+        let topics = Vec::from_iter((0..3_000).map(|number| format!("t{number}#ephemeral")));
+        fixture.apply(
+            1,
+            topics
+                .iter()
+                .map(|topic| claim("h1", (topic, None)))
+                .collect(),
+        );
+        let db = &mut fixture.db;
+        let history_len = db.history_len();
+
+        db.remove_all_nsqds().unwrap();
+        let totals = assert_reloads(db).totals();
+        assert_eq!(
+            (totals.topics, totals.channels, totals.producers),
+            (2, 2, 0)
+        );
+        assert!(db.is_declared("mails", "audit") && !db.needs_sweep());
+        assert_eq!(db.history_len(), history_len);
+        assert_eq!(Vec::from_iter(db.current_members()), [1, 2]);
     }
 }
