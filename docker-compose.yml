@@ -9,6 +9,9 @@ x-member: &member
   restart: unless-stopped
   environment:
     RAFTLOOKUPD_INITIAL_CLUSTER: a=lookupd-a:4162,b=lookupd-b:4162,c=lookupd-c:4162
+    # The members' addresses are not known in advance. The peer port is not published, so only this machine and the
+    # containers in the demo's network reach it.
+    RAFTLOOKUPD_PEER_ALLOW: "0.0.0.0/0,::/0"
     # For commands such as `docker compose exec lookupd-a raftlookupd doctor`.
     RAFTLOOKUPD_ENDPOINTS: lookupd-a:4161,lookupd-b:4161,lookupd-c:4161
 

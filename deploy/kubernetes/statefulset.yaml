@@ -62,6 +62,10 @@ spec:
             - --initial-cluster=$(SET_NAME)-0=$(SET_NAME)-0.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-1=$(SET_NAME)-1.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-2=$(SET_NAME)-2.$(SET_NAME).$(POD_NAMESPACE).svc:4162
             - --data-path=/data
           env:
+            # Pods get new addresses, so network-policy.yaml guards the peer port instead. Without that policy, list the
+            # members' networks here, or add a cluster secret. This variable overrides envFrom and a configuration file.
+            - name: RAFTLOOKUPD_PEER_ALLOW
+              value: "0.0.0.0/0,::/0"
             - name: SET_NAME
               valueFrom:
                 fieldRef:
