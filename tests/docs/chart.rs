@@ -2,7 +2,7 @@
 //! manifests, which needs `kubectl`.
 //!
 //! `chart.txt` begins with what the defaults give. After that, each section has flags of `helm template`, and the lines
-//! that they add.
+//! that they remove and add.
 
 use std::process::{Command, Output};
 
@@ -27,7 +27,7 @@ fn kubernetes_chart_renders_as_recorded() {
     for flags in flags {
         found += &format!(
             "\n\n$ {flags}\n{}",
-            added_lines(&defaults, &render(flags)).join("\n")
+            changed_lines(&defaults, &render(flags)).join("\n")
         );
     }
     assert_eq!(
@@ -77,6 +77,39 @@ fn repairs_are_on_unless_turned_off() {
         --set=nsqlookupd.secrets.nsqdCa=null,nsqlookupd.secrets.nsqdTls=null";
     assert_eq!(render(missing), render(""));
     assert!(!render("").concat().contains("REPAIR"));
+}
+
+#[test]
+fn the_peer_port_is_guarded_without_widening_a_list() {
+    if !has_helm() {
+        return;
+    }
+    // `helm upgrade --reuse-values` from 0.16.1 lacks the value.
+    assert_eq!(render("--set=nsqlookupd.peerAllow=null"), render(""));
+    for value in [
+        "secrets.cluster=secret",
+        "secrets.peerTls=certificate",
+        "peerAllow={10.0.0.0/8}",
+        "extraArgs={--peer-allow=10.0.0.0/8}",
+        "extraArgs={--cluster-secret-file=/secret}",
+        "extraEnv[0].name=RAFTLOOKUPD_PEER_ALLOW",
+    ] {
+        for policy in [true, false] {
+            let flags =
+                format!("--set=nsqlookupd.{value},nsqlookupd.networkPolicy.enabled={policy}");
+            assert!(!render(&flags).concat().contains("0.0.0.0/0"), "{flags}");
+        }
+    }
+    for value in [
+        "networkPolicy.enabled=false",
+        "extraArgs={--config=/member.toml}",
+        "extraEnvFrom[0].configMapRef.name=settings",
+        "extraArgs={--peer-allow=::1},nsqlookupd.peerAllow={10.0.0.0/8}",
+    ] {
+        let refused = template(&format!("--set=nsqlookupd.{value}"));
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(error.contains("nsqlookupd.peerAllow"), "{refused:?}");
+    }
 }
 
 #[test]
@@ -260,11 +293,17 @@ fn render(flags: &str) -> Vec<String> {
     text.lines().filter(is_kept).map(Into::into).collect()
 }
 
-/// The lines that `rendered` has in addition to all of `defaults`.
-fn added_lines(defaults: &[String], rendered: &[String]) -> Vec<String> {
-    let mut expected = defaults.iter().peekable();
+/// The lines of `defaults` that occur nowhere in `rendered`, and then the lines that `rendered` has in addition.
+fn changed_lines(defaults: &[String], rendered: &[String]) -> Vec<String> {
+    let (kept, removed): (Vec<_>, Vec<_>) =
+        defaults.iter().partition(|line| rendered.contains(line));
+    let mut changed = Vec::new();
+    for line in removed {
+        changed.push(format!("removed: {}", line.trim()));
+    }
+    let mut expected = kept.into_iter().peekable();
     let is_new = |line: &&String| expected.next_if_eq(line).is_none();
-    let added = rendered.iter().filter(is_new).cloned().collect();
+    changed.extend(rendered.iter().filter(is_new).cloned());
     assert_eq!(expected.next(), None, "a line of the defaults is missing");
-    added
+    changed
 }

@@ -109,6 +109,10 @@ nsqlookupd:
   podDisruptionBudget:
     enabled: true
 
+  # The networks from which members may connect to each other, such as [10.244.0.0/16]. If the list is empty, the chart relies
+  # on secrets.cluster, secrets.peerTls or the network policy. See "The peer port" in docs/kubernetes.md.
+  peerAllow: []
+
   # Only members may connect to the peer port, which has no authentication by default.
   networkPolicy:
     enabled: true

@@ -62,6 +62,48 @@ The user's labels and annotations, to follow the chart's own labels. Takes `root
 {{- end }}
 {{- end }}
 
+{{/* Not empty if extraEnv has this variable. Takes `root` and `name`. Server-side apply refuses a variable that occurs twice. */}}
+{{- define "raftlookupd.hasExtraEnv" -}}
+{{- range .root.Values.nsqlookupd.extraEnv -}}
+{{- if eq .name $.name }}yes{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{/* Not empty if extraArgs or extraEnv has this setting of a member. Takes `root` and `flag`, without dashes. */}}
+{{- define "raftlookupd.hasExtraSetting" -}}
+{{- range .root.Values.nsqlookupd.extraArgs -}}
+{{- if regexMatch (printf "^--?%s(=|$)" $.flag) . }}yes{{ end -}}
+{{- end -}}
+{{- include "raftlookupd.hasExtraEnv" (dict "root" .root "name" (printf "RAFTLOOKUPD_%s" (.flag | upper | replace "-" "_"))) -}}
+{{- end }}
+
+{{/*
+The members' --peer-allow, or nothing if something else guards the peer port. The default is here and not in values.yaml,
+because `helm upgrade --reuse-values` lacks new values.
+*/}}
+{{- define "raftlookupd.peerAllow" -}}
+{{- $lookupd := .Values.nsqlookupd -}}
+{{- $secrets := include "raftlookupd.secrets" . | fromYaml -}}
+{{- $isGuarded := or $secrets.cluster $secrets.peerTls -}}
+{{- range list "peer-allow" "cluster-secret-file" "peer-tls-cert" -}}
+{{- $isGuarded = or $isGuarded (include "raftlookupd.hasExtraSetting" (dict "root" $ "flag" .)) -}}
+{{- end -}}
+{{- if $lookupd.peerAllow -}}
+{{- if include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "peer-allow") -}}
+{{- fail "nsqlookupd.peerAllow is set, but extraArgs or extraEnv also has that list: remove one of the two" -}}
+{{- end -}}
+{{- join "," $lookupd.peerAllow -}}
+{{- else if not $isGuarded -}}
+{{- if not $lookupd.networkPolicy.enabled -}}
+{{- fail "nothing guards the members' peer port, because nsqlookupd.networkPolicy.enabled is false: set nsqlookupd.peerAllow to the networks of the members' pods. A new cluster can set nsqlookupd.secrets.cluster instead" -}}
+{{- end -}}
+{{- if or $lookupd.extraEnvFrom (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config")) -}}
+{{- fail "the chart's default for the peer port would override an allow-list in nsqlookupd.extraEnvFrom or in a configuration file: set nsqlookupd.peerAllow to the networks of the members' pods, or to [0.0.0.0/0, ::/0] to rely on the network policy" -}}
+{{- end -}}
+0.0.0.0/0,::/0
+{{- end -}}
+{{- end }}
+
 {{/* Empty without a certificate. */}}
 {{- define "raftlookupd.httpsPort" -}}
 {{- if (include "raftlookupd.secrets" . | fromYaml).tls -}}

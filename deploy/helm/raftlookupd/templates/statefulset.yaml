@@ -126,6 +126,10 @@ spec:
             {{- end }}
           env:
             {{- /* Not flags, so that a rollback of only the image works: earlier releases ignore unknown variables. */}}
+            {{- with include "raftlookupd.peerAllow" . }}
+            - name: RAFTLOOKUPD_PEER_ALLOW
+              value: {{ . | quote }}
+            {{- end }}
             {{- with $lookupd.nsqdAck }}
             - name: RAFTLOOKUPD_NSQD_ACK
               value: {{ . | quote }}
