@@ -76,7 +76,8 @@ fn repairs_are_on_unless_turned_off() {
     let missing = "--set=nsqlookupd.repairChannels=null,nsqlookupd.repairAllow=null \
         --set=nsqlookupd.secrets.nsqdCa=null,nsqlookupd.secrets.nsqdTls=null";
     assert_eq!(render(missing), render(""));
-    assert!(!render("").concat().contains("REPAIR"));
+    let own = render("--set=nsqlookupd.extraEnv[0].name=RAFTLOOKUPD_REPAIR_CHANNELS");
+    assert_eq!(own.concat().matches("REPAIR_CHANNELS").count(), 1);
 }
 
 #[test]

@@ -138,9 +138,10 @@ spec:
             - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
             {{- end }}
-            {{- if eq (toString $lookupd.repairChannels) "false" }}
+            {{- /* Also "on", which is not the default of the images up to 0.16.1. */}}
+            {{- if not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_REPAIR_CHANNELS")) }}
             - name: RAFTLOOKUPD_REPAIR_CHANNELS
-              value: "off"
+              value: {{ eq (toString $lookupd.repairChannels) "false" | ternary "off" "on" | quote }}
             {{- end }}
             {{- with $lookupd.repairAllow }}
             - name: RAFTLOOKUPD_REPAIR_ALLOW
