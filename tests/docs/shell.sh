@@ -183,7 +183,7 @@ here() {
     -e "s/ \.\.\.$/ ${usual//\//\\/}/" \
     -e "s/\b(name ?= ?\"?)lookupd-a\b/\1$name/" \
     -e "s/(address ?= ?\"?)host1\b/\1$address/g" \
-    -e 's/\bhost([1-9])\b/127.0.0.\1/g' \
+    -e 's/\b(host|IP)([1-9])\b/127.0.0.\2/g' \
     -e "s#(^|[ =>\"])/(etc|tmp|usr|var)\b#\1$world/$host/\2#g" \
     -e 's/cargo dev/raftlookupd dev/'
 }

@@ -2,8 +2,9 @@
 # Gives a story separate machines, on which it runs the cluster that docs/installation.md sets up.
 #
 # Each machine has its own network, /etc and /var, the service's user, and Debian's /etc/hosts. So commands run as they
-# are printed, except that each machine gets its own member's name in place of lookupd-a. The story's shell is the
-# operator's machine. A machine is a set of namespaces, or a container with systemd if PACKAGE names a Debian package.
+# are printed, except that each machine gets its own member's name in place of lookupd-a, and that IP1 stands for the
+# address of host1. The story's shell is the operator's machine.
+# A machine is a set of namespaces, or a container with systemd if PACKAGE names a Debian package.
 
 if [ $$ != 1 ] || ! setpriv --reuid=1 true 2>/dev/null; then
   echo "SKIPPED: run as root, which the machines of $PAGE need"
@@ -39,7 +40,7 @@ here() {
     cat
   else
     printf 'execute %s bash -ec %q' "$host" \
-      "$(sed -E "s/--name=lookupd-a\b/--name=$name/; s# lookupd-a/# $name/#g; s/address=host1\b/address=$host/")"
+      "$(sed -E "s/--name=lookupd-a\b/--name=$name/; s# lookupd-a/# $name/#g; s/address=host1\b/address=$host/; s/\bIP([1-9])\b/10.0.0.\1/g")"
   fi
 }
 
