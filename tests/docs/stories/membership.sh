@@ -40,7 +40,7 @@ install_new_list() {
   scp "cluster/$name" "$host:"
   from docs/security.md shows 'sh lookupd-a/install.sh' 'until you restart it'
   from docs/operations.md run 'systemctl restart'
-  from docs/operations.md run 'until raftlookupd health'
+  from docs/operations.md run 'raftlookupd health --probe=sync'
 }
 on host1 install_new_list
 on host3 install_new_list

@@ -16,7 +16,7 @@ execute host1 mv /etc/raftlookupd.toml.good /etc/raftlookupd.toml
 
 restart() {
   run 'systemctl restart'
-  run 'until raftlookupd health'
+  run 'raftlookupd health --probe=sync'
   nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
 }
 each restart

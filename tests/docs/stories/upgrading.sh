@@ -4,7 +4,7 @@ secure_cluster
 
 change_version() { # PACKAGE BLOCK
   install_package "$@"
-  from docs/operations.md run 'until raftlookupd health'
+  from docs/operations.md run 'raftlookupd health --probe=sync'
   # The member runs the installed program, and not a replaced one.
   execute "$host" bash -c '[ "/proc/$(pgrep --uid raftlookupd)/exe" -ef "$(type -P raftlookupd)" ]'
   is_secure
