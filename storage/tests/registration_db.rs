@@ -329,7 +329,7 @@ fn an_inactive_attachment_is_hidden() {
     assert!(fixture.producers("orders").unwrap().is_empty());
     assert!(fixture.nodes().is_empty());
     let (clients, _) = fixture.db.producers_after(None, None, 9);
-    let (claimants, _) = fixture.db.claimants_after("orders", None, None, 9).unwrap();
+    let (claimants, _) = fixture.db.claimants_after("orders", None, 9).unwrap();
     let claimants = fixture
         .db
         .claimants_with_tombstones("orders", None, &claimants);

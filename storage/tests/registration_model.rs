@@ -107,7 +107,7 @@ fn assert_explained(db: &RegistrationDb) {
             assert_eq!(explained, expected, "{producer:?} of {topic} at {now}");
         }
         let mut claimants = db
-            .claimants_after(topic, None, None, usize::MAX)
+            .claimants_after(topic, None, usize::MAX)
             .unwrap_or_default()
             .0;
         claimants.sort_unstable();

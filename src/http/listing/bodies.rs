@@ -2,10 +2,13 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{GapFilter, OwnedProducer, RegistrationDb};
-use raftlookupd_raft::storage::registry::rows::Pin;
+use raftlookupd_raft::storage::registry::db::{
+    ChannelClaimCursor, GapFilter, OwnedProducer, RegistrationDb,
+};
+use raftlookupd_raft::storage::registry::rows::{Pin, ProducerNumber};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 
 use super::json::{write_node, write_separator};
@@ -268,10 +271,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         writer: &mut impl BodyWriter,
     ) -> Result<Option<()>, BuildError> {
         let pending = self.pending;
-        let claims = |db: &RegistrationDb, cursor| {
-            db.claimants_after(topic, None, cursor, self.names_per_page)
-        };
-        let numbers = self.collect_all_pages(claims, writer)?;
+        let numbers = self.topic_claimants(topic, writer)?;
         if numbers.is_none() && pending.topics.is_empty() && pending.nsqds.is_empty() {
             return Ok(None);
         }
@@ -333,20 +333,46 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         let mut is_first = true;
         writer.write_raw(b"{");
         for topic in &topics {
-            let mut channels = self.channels_after(topic, None);
-            while let Some(last) = channels.last() {
-                for channel in &channels {
-                    self.write_debug_entry(topic, Some(channel), &mut is_first, writer)?;
-                }
-                channels = self.channels_after(topic, Some(last));
+            for (channel, mut numbers) in self.channel_claimants(topic, writer)? {
+                numbers.sort_unstable();
+                numbers.dedup();
+                self.write_debug_entry(topic, Some(&channel), &numbers, &mut is_first, writer)?;
             }
         }
         self.write_debug_clients(&mut is_first, writer)?;
         for topic in &topics {
-            self.write_debug_entry(topic, None, &mut is_first, writer)?;
+            let numbers = self.topic_claimants(topic, writer)?.unwrap_or_default();
+            self.write_debug_entry(topic, None, &numbers, &mut is_first, writer)?;
         }
         writer.write_raw(b"}");
         Ok(())
+    }
+
+    /// The producers that have registered a topic, sorted; `None` if the topic is not listed.
+    fn topic_claimants(
+        &self,
+        topic: &str,
+        writer: &mut impl BodyWriter,
+    ) -> Result<Option<Vec<ProducerNumber>>, BuildError> {
+        let claims =
+            |db: &RegistrationDb, cursor| db.claimants_after(topic, cursor, self.names_per_page);
+        self.collect_all_pages(claims, writer)
+    }
+
+    /// The producers that have registered each channel of a topic, once for each of their members.
+    fn channel_claimants(
+        &self,
+        topic: &str,
+        writer: &mut impl BodyWriter,
+    ) -> Result<BTreeMap<Arc<str>, Vec<ProducerNumber>>, BuildError> {
+        let mut claimants: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut next = Some(ChannelClaimCursor::default());
+        while let Some(cursor) = next {
+            let add = |channel, number| claimants.entry(channel).or_default().push(number);
+            next = self.read(|db| db.channel_claims_after(topic, cursor, self.names_per_page, add));
+            writer.end_page()?;
+        }
+        Ok(claimants)
     }
 
     fn write_debug_clients(
@@ -379,13 +405,10 @@ impl<S: RegistrySource> RegistryView<'_, S> {
         &self,
         topic: &str,
         channel: Option<&str>,
+        numbers: &[ProducerNumber],
         is_first: &mut bool,
         writer: &mut impl BodyWriter,
     ) -> Result<(), BuildError> {
-        let claims = |db: &RegistrationDb, cursor| {
-            db.claimants_after(topic, channel, cursor, self.names_per_page)
-        };
-        let numbers = self.collect_all_pages(claims, writer)?.unwrap_or_default();
         let mut is_empty = true;
         for items in numbers.chunks(self.producers_per_page) {
             let copies = |db: &RegistrationDb| db.claimants_with_tombstones(topic, channel, items);

@@ -95,7 +95,7 @@ pub use history::{HistoryFilter, HistoryGaps};
 pub(crate) use load::{Loader, topic_hash};
 pub use member_queries::{InheritedCursor, RecordedAttachment, SharedRegistrationKey};
 use members::Member;
-pub use pages::{NodePage, OwnedProducer};
+pub use pages::{ChannelClaimCursor, NodePage, OwnedProducer};
 pub use queries::{
     HiddenReason, ListedProducer, ProducerCounter, ProducerStates, ProducerView, QueryContext,
     Totals,

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
+use super::topic::TopicClaim;
 use super::{ListedProducer, Producer, ProducerView, QueryContext, RegistrationDb};
 use crate::registry::rows::{AttachmentNumber, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
@@ -60,6 +61,15 @@ pub struct NodePage {
     pub topics_with_tombstones: Vec<(Arc<str>, bool)>,
     /// Whether there are more topics.
     pub has_more: bool,
+}
+
+/// How far the claims of a topic's channels have been read. The default is the beginning.
+#[derive(Debug, Default)]
+pub struct ChannelClaimCursor {
+    /// The last claim of the topic that is done.
+    done: Option<AttachmentNumber>,
+    /// A claim that has more channels than fitted on the page, and the last channel that is done.
+    unfinished: Option<(AttachmentNumber, Arc<str>)>,
 }
 
 impl RegistrationDb {
@@ -218,25 +228,58 @@ impl RegistrationDb {
             .collect()
     }
 
-    /// Returns the producers that have registered a topic or one of its channels, including inactive producers, in the
-    /// order of their attachments after the cursor. Also returns the next cursor if there are more. Returns `None` if
-    /// the topic is not listed.
+    /// Returns the producers that have registered a topic, including inactive producers, in the order of their attachments
+    /// after the cursor. Also returns the next cursor if there are more. Returns `None` if the topic is not listed.
     pub fn claimants_after(
         &self,
         topic: &str,
-        channel: Option<&str>,
         cursor: Option<AttachmentNumber>,
         limit: usize,
     ) -> Option<(Vec<ProducerNumber>, Option<AttachmentNumber>)> {
-        let topic = self.topics.get(topic)?;
-        let (claims, next) = topic.claims_after(cursor.as_ref(), limit);
-        let includes = topic.channel_filter(channel);
-        let numbers = claims
-            .filter(|(_, claim)| !claim.releasing && includes(claim))
-            .filter_map(|(number, _)| self.attachments.get(number))
-            .filter(|attachment| !attachment.row.is_leaving)
-            .map(|attachment| attachment.row.producer);
+        let (claims, next) = self.topics.get(topic)?.claims_after(cursor.as_ref(), limit);
+        let numbers = claims.filter_map(|(number, claim)| self.claimant(*number, claim));
         Some((numbers.collect(), next))
+    }
+
+    /// Calls `on_claim` with each channel of a topic that a producer has registered after the cursor, and with that
+    /// producer. Returns the next cursor if there may be more. It visits only the claims that exist, and not every pair of
+    /// a producer and a channel.
+    pub fn channel_claims_after(
+        &self,
+        topic: &str,
+        mut cursor: ChannelClaimCursor,
+        limit: usize,
+        mut on_claim: impl FnMut(Arc<str>, ProducerNumber),
+    ) -> Option<ChannelClaimCursor> {
+        let topic = self.topics.get(topic)?;
+        let (done, mut remaining) = (cursor.done, limit);
+        let (claims, next) = topic.claims_after(done.as_ref(), limit);
+        for (&number, claim) in claims {
+            if let Some(producer) = self.claimant(number, claim) {
+                let resumed = cursor.unfinished.take().filter(|(of, _)| *of == number);
+                let after = resumed.as_ref().map(|(_, channel)| &**channel);
+                let channels = claim
+                    .channels
+                    .names_after(&topic.channels, after, remaining);
+                remaining -= channels.len();
+                let last = channels.last().filter(|_| remaining == 0);
+                cursor.unfinished = last.map(|last| (number, last.clone()));
+                for channel in channels {
+                    on_claim(channel, producer);
+                }
+                if remaining == 0 {
+                    return Some(cursor);
+                }
+            }
+            cursor.done = Some(number);
+        }
+        next.map(|_| cursor)
+    }
+
+    /// The producer of a claim, unless the claim is being removed.
+    fn claimant(&self, number: AttachmentNumber, claim: &TopicClaim) -> Option<ProducerNumber> {
+        let row = &self.attachments.get(&number)?.row;
+        (!claim.releasing && !row.is_leaving).then_some(row.producer)
     }
 
     /// Returns those of the given producers that have registered a topic or one of its channels, including inactive
