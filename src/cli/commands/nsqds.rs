@@ -53,6 +53,9 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks of the members or of an nsqd's registrations.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// An nsqd usually registers with a new member within milliseconds, so the checks of that begin with this interval.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 /// Shows which members each nsqd is connected to, and tells nsqds about new members
 ///
 /// An nsqd has a list of lookupds, and registers with each. Two of them are enough: every member lists
@@ -543,14 +546,15 @@ async fn wait_for_registration(
     nsqd: &IdentifiedNsqd,
     members: &[String],
 ) -> Option<String> {
-    let started = Instant::now();
+    let (started, mut interval) = (Instant::now(), MIN_POLL_INTERVAL);
     loop {
         let connected = connected_members(client, nsqd).await;
         let missing = members.iter().find(|member| !connected.contains(member))?;
         if started.elapsed() > REGISTRATION_TIMEOUT {
             return Some(missing.clone());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
+        interval = POLL_INTERVAL.min(interval * 2);
     }
 }
 
