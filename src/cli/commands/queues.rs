@@ -17,7 +17,9 @@ use crate::cli::fleet::outcome::{NO_NSQDS_WARNING, failure_lines, failures_to_js
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::survey::Scope;
 use crate::cli::names::parse_topic_or_channel;
-use crate::cli::output::{format_table, join_or, join_some, pluralize, print_note, print_result};
+use crate::cli::output::{
+    OutputFormat, format_table, join_or, join_some, pluralize, pretty_json, print_note, print_text,
+};
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::NsqdError;
 use crate::text::escape::escape;
@@ -107,23 +109,26 @@ pub(crate) async fn run(command: QueuesCommand) -> Result<(), CliError> {
     }
     queues.retain(|queue| command.nsqd.is_none() || queue.topic_nsqds > 0);
     arrange(&mut queues, command.nsqd.is_some());
-    let result = json!({
-        "complete": is_complete,
-        "messages": knowledge.messages,
-        "publishers": publishers.as_ref().and_then(|found| Some(found.as_ref().ok()?.len())),
-        "received": received,
-        "nsqds": survey.reports.len(),
-        "failed": failures_to_json(knowledge.unknown),
-        "queues": queues,
-    });
-    let remark = if is_complete { "" } else { " (incomplete)" };
-    let messages = format_sum(knowledge.messages, is_complete);
-    let table = to_table(&queues, covers_all_nsqds);
-    let text = format!(
-        "{table}messages: {messages}, nsqds: {}{remark}\n",
-        survey.reports.len()
-    );
-    print_result(command.client_args.output, &result, &text)?;
+    print_text(&match command.client_args.output {
+        OutputFormat::Json => pretty_json(&json!({
+            "complete": is_complete,
+            "messages": knowledge.messages,
+            "publishers": publishers.as_ref().and_then(|found| Some(found.as_ref().ok()?.len())),
+            "received": received,
+            "nsqds": survey.reports.len(),
+            "failed": failures_to_json(knowledge.unknown),
+            "queues": queues,
+        })),
+        OutputFormat::Table => {
+            let remark = if is_complete { "" } else { " (incomplete)" };
+            let messages = format_sum(knowledge.messages, is_complete);
+            let table = to_table(&queues, covers_all_nsqds);
+            format!(
+                "{table}messages: {messages}, nsqds: {}{remark}\n",
+                survey.reports.len()
+            )
+        }
+    })?;
     if let Some(warning) = publishers.and_then(describe_publishers) {
         print_note(&escape(&format!("warning: {warning}")));
     }
