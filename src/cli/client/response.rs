@@ -123,7 +123,12 @@ pub(super) fn classify_request_error(method: &Method, error: &RequestError) -> C
     let kind = match error {
         RequestError::NotSent(_) => FailureKind::Unreachable,
         RequestError::ResponseLost(_) => kind_after_sending(method),
-        RequestError::BodyTooLarge(..) => FailureKind::WrongServer,
+        RequestError::BodyTooLarge(_, limit) => {
+            let limit = limit >> 20;
+            return CliError::other(format!(
+                "its response is larger than {limit} MiB, which is the limit of this command"
+            ));
+        }
     };
     CliError::new(kind, error.to_string())
 }
@@ -142,7 +147,15 @@ pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
-    let kind = common_kind.unwrap_or(FailureKind::Unreachable);
+    // An endpoint whose response was too large has responded, whatever the other endpoints have done.
+    let has_responded = failures
+        .iter()
+        .any(|error| error.kind == FailureKind::Other);
+    let kind = common_kind.unwrap_or(if has_responded {
+        FailureKind::Other
+    } else {
+        FailureKind::Unreachable
+    });
     let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
     CliError::new(kind, reasons.join("\n"))
 }
@@ -268,6 +281,19 @@ mod tests {
             assert_eq!(classify(post, status, body), (OutcomeUnknown, false));
             assert_eq!(classify(get, status, body), (Unreachable, false));
         }
+    }
+
+    #[test]
+    fn a_response_past_the_limit_is_not_taken_for_a_member_that_does_not_respond() {
+        let too_large = classify_request_error(
+            &Method::GET,
+            &RequestError::BodyTooLarge(StatusCode::OK, 64 << 20),
+        );
+        let refused =
+            classify_request_error(&Method::GET, &RequestError::NotSent("refused".into()));
+        let error = combine_failures(&[refused, too_large]);
+        assert_eq!(error.kind.exit_code(), 1);
+        assert!(error.reason.contains("larger than 64 MiB"), "{error}");
     }
 
     #[test]
