@@ -21,6 +21,7 @@ mod cli {
     mod on_nsqds;
     mod queues;
     mod recover;
+    mod request_counts;
     mod status;
     mod unreliable_nsqds;
 }

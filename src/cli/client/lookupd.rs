@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use crate::api::{Channels, Nodes, Topics};
+use crate::api::{Channels, Names, Nodes, Topics};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::TlsArgs;
 use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
@@ -63,6 +63,19 @@ impl LookupdClient {
         self.get("/nodes", &[], MAX_RESPONSE_BYTES).await
     }
 
+    /// All topics with their channels, in one request. Returns `None` if they have to be read topic by topic: an
+    /// nsqlookupd lacks the route, a proxy may refuse it, and it omits the pending names that a stale read includes.
+    pub(crate) async fn names(&self) -> Option<Names> {
+        if self.allows_stale() {
+            return None;
+        }
+        self.client.get("/names", &[consistency(false)]).await.ok()
+    }
+
+    fn allows_stale(&self) -> bool {
+        self.role == Role::Source { stale: true }
+    }
+
     pub(crate) async fn topics(&self) -> Result<Topics, CliError> {
         self.get("/topics", &[], MAX_RESPONSE_BYTES).await
     }
@@ -79,8 +92,7 @@ impl LookupdClient {
         params: &[(&str, &str)],
         max_bytes: usize,
     ) -> Result<T, CliError> {
-        let allows_stale = self.role == Role::Source { stale: true };
-        let params = [params, &[consistency(allows_stale)]].concat();
+        let params = [params, &[consistency(self.allows_stale())]].concat();
         let read = async || self.client.get_as(path, &params, max_bytes).await;
         retry(RETRY_TIMEOUT, read)
             .await

@@ -10,9 +10,9 @@ use serde_json::Value;
 use super::address::Address;
 use super::{ClusterClient, ENDPOINT_CHECK_TIMEOUT, STATUS_TIMEOUT};
 use crate::api::{
-    ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, ErrorMessage,
-    Explained, History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName, PinnedNames,
-    RegisteredNsqd, Topics,
+    ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Coverage,
+    ErrorMessage, Explained, History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName,
+    PinnedNames, RegisteredNsqd, Topics,
 };
 use crate::error::{CliError, FailureKind, code};
 use crate::http_client::StreamingResponse;
@@ -163,6 +163,11 @@ impl ClusterClient {
     /// All topics with their channels, except for the pending ones.
     pub(crate) async fn names(&self) -> Result<Names> {
         self.get("/names", &[]).await
+    }
+
+    /// How many connected nsqds have each channel.
+    pub(crate) async fn coverage(&self) -> Result<Coverage> {
+        self.get("/coverage", &[]).await
     }
 
     pub(crate) async fn nodes(&self) -> Result<WithJson<Nodes>> {

@@ -5,12 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, stream};
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
 
 use super::Fleet;
 use super::comparison::{Names, contains, format_name, group_names};
-use crate::api::{ChannelGap, PinnedName};
+use crate::api::{ChannelGap, PinnedName, RegisteredNsqd};
 use crate::cli::client::ClusterClient;
+use crate::cli::client::concurrent::MAX_IN_FLIGHT_REQUESTS;
 use crate::cli::output::{join_some, pluralize, print_note};
 use crate::error::{CliError, FailureKind};
 use crate::text::escape::escape;
@@ -131,19 +133,23 @@ pub(crate) async fn warn_of_withdrawn(
         );
     };
     for pin in pins.iter().filter(|pin| pin.set.as_deref() != Some(set)) {
-        channels.retain(|(topic, channel)| {
-            (*topic, Some(*channel)) != (&pin.topic, pin.channel.as_deref())
-        });
+        if let Some(channel) = &pin.channel {
+            channels.remove(&(pin.topic.as_str(), channel.as_str()));
+        }
     }
     let survey = match fleet {
         Some(fleet) => fleet.ask_all().await.ok(),
         None => None,
     };
-    for (topic, channel) in channels {
-        let holders = match &survey {
-            Some(survey) => survey.count_holders(topic, channel),
-            None => count_holders(cluster, topic, Some(channel)).await,
-        };
+    let holders = match survey {
+        Some(survey) => Vec::from_iter(
+            channels
+                .iter()
+                .map(|(topic, channel)| survey.count_holders(topic, channel)),
+        ),
+        None => count_holders_of_all(cluster, &channels).await,
+    };
+    for ((topic, channel), holders) in channels.into_iter().zip(holders) {
         if let Some(nsqds) = describe_holders(holders) {
             print_note(&format!(
                 "warning: {topic}/{channel} remains on {nsqds}, where it keeps collecting messages\n  To delete it, see {RETIREMENT_GUIDE}."
@@ -215,16 +221,59 @@ async fn count_holders(
     topic: &str,
     channel: Option<&str>,
 ) -> Option<usize> {
-    // Unlike a lookup, an explanation includes tombstoned nsqds.
-    let with_topic = match cluster.explain(topic, None).await {
-        Ok(explained) => explained.body.producers.len(),
-        Err(error) => return (error.kind == FailureKind::NotFound).then_some(0),
-    };
+    let with_topic = count_topic_holders(cluster, topic).await?;
     let gaps = match channel {
         Some(channel) => cluster.gaps(Some((topic, channel))).await.ok()?,
         None => Vec::new(),
     };
     Some(with_topic.saturating_sub(gaps.iter().map(|gap| gap.nsqds).sum()))
+}
+
+/// How many nsqds have registered a topic, whether they are connected or not.
+async fn count_topic_holders(cluster: &ClusterClient, topic: &str) -> Option<usize> {
+    // Unlike a lookup, an explanation includes tombstoned nsqds.
+    match cluster.explain(topic, None).await {
+        Ok(explained) => Some(explained.body.producers.len()),
+        Err(error) => (error.kind == FailureKind::NotFound).then_some(0),
+    }
+}
+
+/// Does what [`count_holders`] does for each of these channels, usually with two requests for all of them.
+async fn count_holders_of_all(
+    cluster: &ClusterClient,
+    channels: &BTreeSet<(&str, &str)>,
+) -> Vec<Option<usize>> {
+    let (coverage, nsqds) = tokio::join!(cluster.coverage(), cluster.all_nsqds());
+    let coverage = coverage.map(|coverage| coverage.topics).unwrap_or_default();
+    // The coverage counts only connected nsqds. Any other nsqd that has the topic may have the channel too.
+    let is_connected =
+        |nsqd: &RegisteredNsqd| !nsqd.hidden && !nsqd.pending && !nsqd.members.is_empty();
+    let are_all_connected = nsqds.is_ok_and(|nsqds| nsqds.iter().all(is_connected));
+    let topics = BTreeSet::from_iter(
+        channels
+            .iter()
+            .map(|(topic, _)| *topic)
+            .filter(|_| !are_all_connected),
+    );
+    let with_topic: BTreeMap<&str, Option<usize>> = stream::iter(topics)
+        .map(async |topic| (topic, count_topic_holders(cluster, topic).await))
+        .buffer_unordered(MAX_IN_FLIGHT_REQUESTS)
+        .collect()
+        .await;
+    let count = async |&(topic, channel): &(&str, &str)| {
+        let covered = coverage.get(topic).map(|channels| channels.get(channel));
+        match (covered, with_topic.get(topic)) {
+            (Some(covered), None) => Some(covered.map_or(0, |covered| covered.present)),
+            (Some(Some(covered)), Some(all)) => Some((*all)?.saturating_sub(covered.missing)),
+            // The name was deleted, or the coverage is too large, or a proxy refuses it.
+            _ => count_holders(cluster, topic, Some(channel)).await,
+        }
+    };
+    stream::iter(channels)
+        .map(count)
+        .buffered(MAX_IN_FLIGHT_REQUESTS)
+        .collect()
+        .await
 }
 
 /// Warns of the declared names among these pins that were deleted, and says how to restore them.

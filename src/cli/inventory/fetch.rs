@@ -76,11 +76,32 @@ pub(crate) async fn fetch_inventory(
 ) -> Result<Inventory, CliError> {
     // Producers first: the lists that are read later contain whatever they have registered.
     let nodes = lookupd.nodes().await?;
-    let topics = lookupd.topics().await?.topics;
     let mut invalid = InvalidNames::default();
-    let topics: BTreeSet<String> = invalid.filter_valid(topics).into_iter().collect();
-
+    let mut names = match lookupd.names().await {
+        Some(names) => names.topics,
+        None => fetch_topic_by_topic(lookupd, name, &mut invalid).await?,
+    };
     let mut inventory = Inventory::default();
+    for topic in invalid.filter_valid(names.keys().cloned().collect()) {
+        let channels = invalid.filter_valid(names.remove(&topic).unwrap_or_default());
+        let contents = inventory.topics.entry(topic).or_default();
+        contents.channels.extend(channels);
+    }
+    for node in nodes.producers {
+        inventory.add_nsqd(node);
+    }
+    invalid.report(name);
+    Ok(inventory)
+}
+
+/// Reads the channels of each valid topic, with one request for each.
+async fn fetch_topic_by_topic(
+    lookupd: &LookupdClient,
+    name: &str,
+    invalid: &mut InvalidNames,
+) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+    let topics = BTreeSet::from_iter(invalid.filter_valid(lookupd.topics().await?.topics));
+    let mut names = BTreeMap::new();
     let mut name_count = topics.len();
     let mut progress = Progress::new(format!("reading {name}, topics"), topics.len());
     let read = |topic: String| {
@@ -91,23 +112,19 @@ pub(crate) async fn fetch_inventory(
         }
     };
     for_each_concurrent(topics, read, |(topic, channels)| {
+        // At once, so that invalid names take no memory.
         let channels = invalid.filter_valid(channels);
         name_count += channels.len();
         if name_count > MAX_NAMES {
             let reason = format!("{name}: more than {MAX_NAMES} topics and channels");
             return Err(CliError::other(reason));
         }
-        let contents = inventory.topics.entry(topic).or_default();
-        contents.channels.extend(channels);
+        names.insert(topic, channels);
         progress.increment();
         Ok(())
     })
     .await?;
-    for node in nodes.producers {
-        inventory.add_nsqd(node);
-    }
-    invalid.report(name);
-    Ok(inventory)
+    Ok(names)
 }
 
 /// Reads the topics and channels in a backup. Its nsqds and tombstones are out of date, so they are left out.

@@ -134,11 +134,15 @@ fn stale_reads_require_the_flag_and_never_go_to_the_cluster() {
         )
         .expect_code(0);
         for (registry, consistency) in [(&old, of_source), (&new, "=linearizable")] {
-            let reads = registry
-                .requests
-                .try_iter()
-                .filter(|it| it.contains(consistency));
-            assert_eq!(reads.count(), 3, "{flags:?} {consistency}");
+            let requests = registry.requests.try_iter();
+            let reads = Vec::from_iter(requests.filter(|it| it.contains("consistency")));
+            assert!(reads.iter().all(|it| it.contains(consistency)), "{reads:?}");
+            // The mock lacks /names, which a stale read must not use, because it omits pending names.
+            assert_eq!(
+                reads.len(),
+                if consistency == "=stale" { 3 } else { 4 },
+                "{reads:?}"
+            );
         }
     }
 }
