@@ -45,7 +45,7 @@ struct Args {
     /// ",--FLAG" for its members; or "floor", a server that does the least possible work
     #[arg(long, value_name = "KIND=PATH", required_unless_present_any = ["list", "serve_floor"])]
     start: Vec<TargetSpec>,
-    /// Size of the registry
+    /// Size of the registry; for the workloads "wide", large is ten times small
     #[arg(
         long,
         value_name = "SIZE",

@@ -15,7 +15,7 @@ use crate::clients::{etcd, http};
 use crate::error::{Error, Result};
 use process::Process;
 pub(crate) use process::{NsqdProcess, memory_bytes};
-use relay::Relay;
+pub(crate) use relay::Relay;
 
 /// Limit of started members, because all share one machine.
 const MAX_MEMBERS: usize = 7;

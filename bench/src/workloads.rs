@@ -15,6 +15,7 @@ mod registry;
 mod repairs;
 mod rolling_restart;
 mod site;
+mod wide;
 mod workers;
 
 use std::fmt;
@@ -31,6 +32,7 @@ use failover::LeaderFault;
 use missed_messages::Startup;
 use overload::Flood;
 pub(crate) use registry::RegistrySize;
+use wide::Dimension;
 use workers::{EtcdPutWorker, LookupWorker, RegisterWorker, etcd_clients};
 
 /// Number of connections that send lookups.
@@ -57,6 +59,10 @@ pub(crate) enum Scenario<'a> {
     Channels(usize),
     /// This many nsqds that start at once, with topics that lack their channels.
     Repairs(usize),
+    /// The same, if the members cannot reach any of them.
+    FirewalledFleet(usize),
+    /// A site that has this many of one thing.
+    Wide(Dimension, usize),
     /// The start of the nsqd at this path.
     NsqdStart(&'a Path),
     /// The nsqd at this path, with many short-lived consumers.
@@ -85,6 +91,10 @@ impl fmt::Display for Scenario<'_> {
             Scenario::Consumers(count) => write!(formatter, "{count} consumers"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
+            Scenario::FirewalledFleet(nsqds) => write!(formatter, "{nsqds} firewalled nsqds"),
+            Scenario::Wide(dimension, count) => {
+                write!(formatter, "a wide site ({count} {dimension:?})")
+            }
             Scenario::NsqdStart(_) => formatter.write_str("the start of an nsqd"),
             Scenario::RollingRestart(_) => formatter.write_str("a rolling restart"),
             Scenario::BusyNsqd(_) => formatter.write_str("a busy nsqd"),
@@ -107,6 +117,11 @@ impl<'a> Scenario<'a> {
     ) -> Vec<Self> {
         let mut all = vec![Scenario::Registrations, Scenario::OrdinaryDay];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
+        for size in sizes {
+            all.extend(
+                Dimension::ALL.map(|dimension| Scenario::Wide(dimension, dimension.count(*size))),
+            );
+        }
         all.extend(fleets.iter().copied().map(Scenario::Fleet));
         all.extend(fleets.iter().copied().map(Scenario::ConnectingFleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
@@ -114,6 +129,7 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::Consumers));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
+        all.extend(fleets.iter().copied().map(Scenario::FirewalledFleet));
         all.extend(nsqd.map(Scenario::NsqdStart));
         all.extend(nsqd.map(Scenario::BusyNsqd));
         all.extend(nsqd.map(Scenario::RollingRestart));
@@ -166,6 +182,10 @@ impl<'a> Scenario<'a> {
             (Scenario::Overload(_, flood), _) if kind.is_lookupd() => vec![flood.workload],
             (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
+            (Scenario::FirewalledFleet(_), TargetKind::Raftlookupd) => {
+                vec![repairs::FIREWALLED_WORKLOAD]
+            }
+            (Scenario::Wide(dimension, _), _) => dimension.workloads(kind),
             (
                 Scenario::PendingFleet(_)
                 | Scenario::ConnectingFleet(_)
@@ -173,6 +193,7 @@ impl<'a> Scenario<'a> {
                 | Scenario::Consumers(_)
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
+                | Scenario::FirewalledFleet(_)
                 | Scenario::NsqdStart(_)
                 | Scenario::BusyNsqd(_)
                 | Scenario::RollingRestart(_)
@@ -199,6 +220,8 @@ impl<'a> Scenario<'a> {
             Scenario::Consumers(count) => consumers::run(context, count).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
+            Scenario::FirewalledFleet(nsqds) => repairs::run_firewalled(context, nsqds).await,
+            Scenario::Wide(dimension, count) => dimension.run(context, count).await,
             Scenario::NsqdStart(program) => nsqd_start::run(context, program).await,
             Scenario::RollingRestart(program) => rolling_restart::run(context, program).await,
             Scenario::BusyNsqd(program) => busy_nsqd::run(context, program).await,
@@ -268,9 +291,11 @@ impl ScenarioContext<'_> {
             | Scenario::StoppingFleet(nsqds)
             | Scenario::Consumers(nsqds)
             | Scenario::Channels(nsqds)
-            | Scenario::Repairs(nsqds) => {
+            | Scenario::Repairs(nsqds)
+            | Scenario::FirewalledFleet(nsqds) => {
                 format!("{workload} {nsqds} {unit}")
             }
+            Scenario::Wide(_, count) => format!("{workload} {count} {unit}"),
             _ => format!("{workload} {unit}"),
         };
         if self.is_selected(workload) {

@@ -1,4 +1,4 @@
-//! Delays the traffic between members, as a network does. It uses threads, because tokio's timers round up to
+//! Delays the traffic to a member, as a network does. It uses threads, because tokio's timers round up to
 //! milliseconds.
 
 use std::io::{self, Read, Write};
@@ -18,16 +18,17 @@ const MAX_QUEUED_READS: usize = 256;
 
 /// Forwards connections to one member, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Relay {
-    address: SocketAddr,
+pub(crate) struct Relay {
+    pub(crate) address: SocketAddr,
     is_stopped: Arc<AtomicBool>,
 }
 
 impl Relay {
     /// Listens at `address`, and delays the bytes in each direction.
-    pub(super) fn start(address: SocketAddr, member: SocketAddr, delay: Duration) -> Result<Relay> {
+    pub(crate) fn start(address: SocketAddr, member: SocketAddr, delay: Duration) -> Result<Relay> {
         let listener =
             TcpListener::bind(address).map_err(Error::io(format!("listen on {address}")))?;
+        let address = listener.local_addr().map_err(Error::io("listen"))?;
         let is_stopped = Arc::new(AtomicBool::new(false));
         let relay = Relay {
             address,

@@ -91,7 +91,7 @@ async fn connect_fleet(
                 servers.spawn(server.hang());
             } else {
                 let stats = stats.clone();
-                servers.spawn(server.serve(move |uri| match uri.path() {
+                servers.spawn(server.serve(move |request| match request.uri().path() {
                     "/stats" => stats.clone(),
                     _ => Bytes::new(),
                 }));

@@ -17,7 +17,8 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A command that has ended.
 pub(super) struct CommandRun {
-    result: Value,
+    is_success: bool,
+    output: String,
     errors: String,
     duration: Duration,
     peak_bytes: u64,
@@ -26,18 +27,32 @@ pub(super) struct CommandRun {
 impl CommandRun {
     /// Checks the length of a list in the result, so that a command that fails early does not count as fast.
     pub(super) fn expect_len(&self, pointer: &str, expected: usize) -> Result<()> {
-        let found = self
-            .result
+        let result: Value = serde_json::from_str(&self.output).unwrap_or_default();
+        let found = result
             .pointer(pointer)
             .and_then(Value::as_array)
             .map(Vec::len);
-        if found == Some(expected) {
+        self.check(
+            found == Some(expected),
+            &format!("{pointer} has {found:?} entries instead of {expected}"),
+        )
+    }
+
+    /// Checks that the command has succeeded, and how often it has printed a text to either stream.
+    pub(super) fn expect_text(&self, text: &str, expected: usize) -> Result<()> {
+        self.check(self.is_success, "it failed")?;
+        let found = self.output.matches(text).count() + self.errors.matches(text).count();
+        self.check(
+            found == expected,
+            &format!("it printed {text:?} {found} times instead of {expected}"),
+        )
+    }
+
+    fn check(&self, is_expected: bool, problem: &str) -> Result<()> {
+        if is_expected {
             return Ok(());
         }
-        let reason = format!(
-            "{pointer} has {found:?} entries instead of {expected}: {}",
-            self.errors
-        );
+        let reason = format!("{problem}: {}", self.errors);
         Err(Error::io("run a command")(std::io::Error::other(reason)))
     }
 
@@ -47,7 +62,16 @@ impl CommandRun {
     }
 }
 
+/// Runs a command with JSON output.
 pub(super) async fn run_command(
+    context: &ScenarioContext<'_>,
+    endpoint: SocketAddr,
+    args: &[&str],
+) -> Result<CommandRun> {
+    run_text_command(context, endpoint, &[args, &["--output=json"]].concat()).await
+}
+
+pub(super) async fn run_text_command(
     context: &ScenarioContext<'_>,
     endpoint: SocketAddr,
     args: &[&str],
@@ -55,7 +79,7 @@ pub(super) async fn run_command(
     let started = Instant::now();
     let child = Command::new(&context.target.program)
         .args(args)
-        .args(["--output=json", &format!("--endpoints={endpoint}")])
+        .arg(format!("--endpoints={endpoint}"))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
@@ -71,7 +95,8 @@ pub(super) async fn run_command(
     };
     Ok(CommandRun {
         duration: started.elapsed(),
-        result: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+        is_success: output.status.success(),
+        output: String::from_utf8_lossy(&output.stdout).into(),
         errors: String::from_utf8_lossy(&output.stderr).into(),
         peak_bytes,
     })

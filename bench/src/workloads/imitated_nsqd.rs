@@ -8,7 +8,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, Uri};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -51,13 +51,16 @@ impl HttpServer {
     }
 
     /// Serves the requests that identify the nsqd, and gets the bodies of all other responses from `respond`.
-    pub(super) async fn serve(self, respond: impl Fn(&Uri) -> Bytes + Clone + Send + 'static) {
+    pub(super) async fn serve(
+        self,
+        respond: impl Fn(&Request<Incoming>) -> Bytes + Clone + Send + 'static,
+    ) {
         let tcp_port = self.tcp_port;
         let service = service_fn(move |request: Request<Incoming>| {
             let body = match request.uri().path() {
                 "/info" => info_body(tcp_port),
                 "/config/broadcast_tcp_port" => tcp_port.to_string().into(),
-                _ => respond(request.uri()),
+                _ => respond(&request),
             };
             ready(Ok::<_, Infallible>(Response::new(Full::new(body))))
         });

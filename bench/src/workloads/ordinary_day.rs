@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::workers::{LookupWorker, lookup_paths};
-use super::{LOOKUP_CONNECTIONS, ScenarioContext, site};
+use super::{ScenarioContext, site};
 use crate::error::Result;
 use crate::schedule;
 
@@ -27,13 +27,7 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>) -> Result<()> {
         if !context.is_selected(workload) {
             continue;
         }
-        // In this order, consecutive lookups go to different lookupds.
-        let mut workers = Vec::new();
-        for _ in 0..LOOKUP_CONNECTIONS {
-            for member in &context.target.members {
-                workers.extend(LookupWorker::open(member.http, 1, &paths).await?);
-            }
-        }
+        let workers = LookupWorker::open_at_all(&context.target, &paths).await?;
         let (started, used_before) = (Instant::now(), context.target.processor_time()?);
         let stats = schedule::run(workers, rate, context.duration).await?;
         let used = context.target.processor_time()?.saturating_sub(used_before);

@@ -1,4 +1,4 @@
-//! Connects the imitated nsqds on which an ordinary day and overload are measured.
+//! Connects the imitated nsqds of a site, which register their names with every lookupd.
 
 use super::fleet::{open_session, wait_until_listed};
 use super::workers::{channel_name, lookup_path, topic_name};
@@ -9,19 +9,32 @@ use crate::targets::Target;
 /// Each nsqd has all of these topics, each with one channel.
 pub(super) const TOPICS: usize = 50;
 
-/// Connects each nsqd to every lookupd, and waits until all list them. They stay listed while the sessions are kept.
+/// Connects the nsqds on which an ordinary day and overload are measured.
 pub(super) async fn connect(target: &Target, nsqds: usize) -> Result<Vec<Session>> {
-    let register = |topic| format!("REGISTER {} {}", topic_name(topic), channel_name(0));
+    connect_with(target, nsqds, TOPICS, |_| vec![channel_name(0)]).await
+}
+
+/// Connects each nsqd to every lookupd, and waits until all list them. They stay listed while the sessions are kept.
+/// `channels` gets the number of an nsqd, and returns the channels that it has in each topic.
+pub(super) async fn connect_with(
+    target: &Target,
+    nsqds: usize,
+    topics: usize,
+    channels: impl Fn(usize) -> Vec<String>,
+) -> Result<Vec<Session>> {
     let mut sessions = Vec::new();
     for member in &target.members {
         for number in 0..nsqds {
             let mut session = open_session(member.tcp, number).await?;
-            session
-                .pipeline((0..TOPICS).map(register).chain(["PING".into()]))
-                .await?;
+            let lines = (0..topics).map(topic_name).flat_map(|topic| {
+                channels(number)
+                    .into_iter()
+                    .map(move |channel| format!("REGISTER {topic} {channel}"))
+            });
+            session.pipeline(lines.chain(["PING".into()])).await?;
             sessions.push(session);
         }
-        wait_until_listed(member.http, &lookup_path(&topic_name(TOPICS - 1)), nsqds).await?;
+        wait_until_listed(member.http, &lookup_path(&topic_name(topics - 1)), nsqds).await?;
     }
     Ok(sessions)
 }

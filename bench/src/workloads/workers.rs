@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use super::LOOKUP_CONNECTIONS;
 use crate::clients::etcd::Client;
 use crate::clients::http::{Connection, fetch_once, get_request};
 use crate::clients::v1::Session;
@@ -123,6 +124,17 @@ impl LookupWorker {
                 accepts_stale,
                 reported: Arc::clone(&reported),
             });
+        }
+        Ok(workers)
+    }
+
+    /// Opens connections to all lookupds, in an order that sends consecutive lookups of a schedule to different ones.
+    pub(super) async fn open_at_all(target: &Target, paths: &[String]) -> Result<Vec<Self>> {
+        let mut workers = Vec::new();
+        for _ in 0..LOOKUP_CONNECTIONS {
+            for member in &target.members {
+                workers.extend(LookupWorker::open(member.http, 1, paths).await?);
+            }
         }
         Ok(workers)
     }
