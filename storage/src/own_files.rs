@@ -33,6 +33,10 @@ pub const KNOWN_PEERS_FILE: &str = "peers";
 /// The record with the nsqds whose disconnects could not be recorded in the log.
 pub const UNCOMMITTED_DISCONNECTS_FILE: &str = "departed";
 
+/// The record with what peers have shown a restored member. It is moved with the member's data, but is no data by itself:
+/// release 0.16.1 leaves it behind in a data path that is otherwise empty.
+pub const ROLLBACK_FILE: &str = "rolled-back";
+
 /// The record with the topics that the member may have paused on nsqds. It is not among the member's data: the topics have
 /// to be unpaused even if that data is set aside or replaced.
 pub const PAUSED_TOPICS_FILE: &str = "paused-topics";
@@ -41,7 +45,7 @@ pub const PAUSED_TOPICS_FILE: &str = "paused-topics";
 pub(super) const CONVERSION_DIR_PREFIX: &str = "raftlookupd-conversion";
 
 /// Files with one record each.
-const RECORD_FILES: [&str; 7] = [
+const RECORD_FILES: [&str; 8] = [
     IDENTITY_FILE,
     FORMAT_FILE,
     hard_state::FILE_NAME,
@@ -49,6 +53,7 @@ const RECORD_FILES: [&str; 7] = [
     BOOT_HISTORY_FILE,
     KNOWN_PEERS_FILE,
     UNCOMMITTED_DISCONNECTS_FILE,
+    ROLLBACK_FILE,
 ];
 
 /// The suffixes of a record's name while it is being replaced.
@@ -99,7 +104,7 @@ pub fn list_existing(data_path: &Path) -> Result<Vec<&'static str>> {
     let names = list_file_names(data_path)?;
     let mut found: Vec<_> = RECORD_FILES
         .into_iter()
-        .filter(|record| names.iter().any(|name| name == record))
+        .filter(|record| *record != ROLLBACK_FILE && names.iter().any(|name| name == record))
         .collect();
     for dir in &OWN_DIRS {
         if dir.name != DAMAGED_TABLES_DIR.name && dir.has_own_files(data_path)? {
@@ -334,6 +339,17 @@ mod tests {
             }
             check_foreign(path);
         }
+    }
+
+    #[test]
+    fn the_record_of_a_rollback_is_set_aside_but_makes_no_data_path_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        fs::write(path.join(ROLLBACK_FILE), "").unwrap();
+        assert_eq!(list_existing(path).unwrap(), Vec::<&str>::new());
+        Store::open(path).unwrap().close().unwrap();
+        let aside = crate::data_dir::set_aside(path).unwrap();
+        assert!(aside.join(ROLLBACK_FILE).exists() && !path.join(ROLLBACK_FILE).exists());
     }
 
     #[test]

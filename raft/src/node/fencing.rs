@@ -7,7 +7,8 @@
 //!
 //! If all members are restored at once, each lacks something that the newer copies have recorded, and none can lead
 //! without the others. So if there is no leader and all other voters respond, a member collects their records of it, and
-//! relearns its history from them. Both happen at the start, in `startup::rollback`.
+//! relearns its history from them. Both happen at the start, in `startup::rollback`. Until one of the two is possible,
+//! the member waits, [also after a restart](crate::cluster_state::rollback_file).
 //!
 //! A copy may know no address of a current member, and learn of its rollback only from the peers that call it. It then
 //! [abstains](LocalIdentity::abstains) while those calls last, and asks for the operator.

@@ -27,8 +27,8 @@ use crate::peer::auth::{self, ClusterSecret};
 use crate::peer::frames::{FramedStream, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
-    self, ConnectionRefusal, Evidence, FenceReason, HandshakeError, HandshakeRequest,
-    HandshakeResponse, LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
+    self, ConnectionRefusal, FenceReason, HandshakeError, HandshakeRequest, HandshakeResponse,
+    LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient, WitnessRecord,
 };
 use crate::peer::message::{ConnectionClass, Release, Response};
 use crate::socket_options::set_incoming_options;
@@ -411,12 +411,9 @@ fn evaluate_response(
     }
     if let Some(record) = uncovered {
         me.record_uncovered(&record);
-        let evidence = me.evidence_of(&record);
-        me.record_witness(peer.id, &reported_by, evidence);
-        // A member that has continued since the restore keeps running, because its side may have the only quorum.
-        if evidence == Evidence::Record {
-            me.fence(FenceReason::RolledBack { reported_by });
-        }
+        let name = reported_by;
+        me.record_witness(peer.id, &name, me.evidence_of(&record));
+        me.fence_unless_forked(peer.id, WitnessRecord { name, record });
     }
     outcome
 }

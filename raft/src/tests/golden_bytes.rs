@@ -17,11 +17,12 @@ use raftlookupd_test_kit::golden::{GoldenCase, check};
 
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
+use crate::cluster_state::rollback_file::StoredRollback;
 use crate::health::{AlarmKind, CommonSetting, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
-use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, send};
+use crate::peer::identity::handshake::{ConnectionRefusal, HandshakeRequest, PeerIdentity, ClusterNodeId, Recipient, HandshakeResponse, WitnessRecord, send};
 use crate::peer::identity::boot_history::{PeerRecord, BootHistory, AckWatermark};
 use crate::peer::message::{DiskStateRequest, LeaseRequest, LogInfoRequest, HoldVoteRequest, ProgressRequest, ReportRequest, StateHashRequest, ConnectionClass, RemoteError, DiskState, EarlyVoteRequest, ConfirmLeaderRequest, ConfirmQuorumRequest, LinkReport, ClusterInfo, Hello, HelloResponse, JoinRequest, JoinResponse, KeepAliveRequest, StepDownRequest, KeepAliveResponse, LeaseResponse, LogInfo, MemberReport, PreVoteRequest, PreVoteResponse, PromoteRequest, ReadIndexRequest, ReadIndexResponse, RemovalNotice, Request, Response, RetiredAlarms, RetiredSubmit, StateHashResponse, SubmitBatchRequest, TimedChangeRequest, ProbeEntryRequest, CommitProbeRequest, UndecidedRegistersRequest};
 use crate::types::{Entry, LeaderId, LogId, PeerNode, SnapshotMeta, StoredMembership, TypeConfig, Vote};
@@ -71,6 +72,8 @@ fn stored_values_are_unchanged() {
     known_peers.record_process(2, 5, "b", "h2:4162");
     let nsqd = ProducerId { broadcast_address: "h1".into(), tcp_port: 4150 };
     let departed: uncommitted_disconnects::StoredDisconnects = vec![(nsqd, 1000)];
+    let shown = WitnessRecord { name: "b".into(), record: peer_record() };
+    let rollback = StoredRollback { cluster: 8, instance: 7, records: [(2, shown)].into() };
     check(&[
         line(entry(EntryPayload::Blank), b"\x02\x02\x01\t\x00"),
         line(entry(EntryPayload::Normal(proposal)), b"\x02\x02\x01\t\x01\x01\x01\x02\x03\xfb\xe8\x03\x01\x0e\x00"),
@@ -82,6 +85,7 @@ fn stored_values_are_unchanged() {
         line(boot_history, b"\x02\x01\x05\x02\x01\n\x00"),
         line(departed, b"\x02\x01\x02h1\xfbl \xfb\xe8\x03"),
         line(known_peers.to_stored(), b"\x02\x01\x02\x01b\x07h2:4162\x05\x00\x00\x00"),
+        line(rollback, b"\x02\x08\x07\x01\x02\x01b\x01\x05\x02\x01\n\x03"),
     ]);
 }
 

@@ -125,6 +125,14 @@ impl World {
         self.end_restore(host);
     }
 
+    /// Whether a restored member waits at its start, because a peer has told it what it lacks.
+    pub fn waits_as_restored(&self, host: HostId) -> bool {
+        let (reason, _) = self.hosts[host].startup.wait_reason().unwrap_or_default();
+        self.hosts[host].is_restored
+            && self.hosts[host].process.is_some()
+            && reason.contains("was restored from an older copy")
+    }
+
     /// Waits until the cluster is healthy again. If the member has kept its data, it lacks nothing then.
     pub fn end_restore(&mut self, host: HostId) {
         self.require_recovery(HEALTH_DELAY);

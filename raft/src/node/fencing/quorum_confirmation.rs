@@ -39,12 +39,6 @@ pub(crate) enum Unconfirmed {
     Refused { leader: String, error: CallError },
 }
 
-/// What the operator of a restored member that waits can do.
-pub(crate) const WAITING_ADVICE: &str = "Do not restart this member: it could forget that it was restored. If the other \
-    members have a leader, stop this member, run raftlookupd recover --set-aside --data-path=DIR, and start it with the \
-    current members in --initial-cluster. Otherwise, start the members that are down, first the one with the newest data. \
-    If they are lost for good, stop all members, and run raftlookupd recover at the member with the newest data";
-
 /// The addresses at which other members were reached or are listed.
 pub(crate) fn peer_addresses(hello: &Hello, verifier: &PeerVerifier) -> BTreeSet<String> {
     let listed = hello.initial_cluster.iter();

@@ -11,6 +11,7 @@ use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
 use crate::cluster_state::identity::{OwnMembership, relearn};
+use crate::cluster_state::rollback_file::{self, StoredRollback};
 use crate::config::MemberConfig;
 use crate::consensus::log_store::log_info;
 use crate::environment::Environment;
@@ -19,11 +20,11 @@ use crate::health::describe_rollback;
 use crate::node::fencing::describe_fence_reason;
 use crate::node::fencing::forks::set_aside_at_next_start;
 use crate::node::fencing::quorum_confirmation::{
-    Unconfirmed, WAITING_ADVICE, peer_addresses, request_confirmation,
+    Unconfirmed, peer_addresses, request_confirmation,
 };
 use crate::node::startup::OpenedMember;
 use crate::peer::identity::boot_history::PeerRecord;
-use crate::peer::identity::handshake::FenceReason;
+use crate::peer::identity::handshake::{FenceReason, WitnessRecords};
 use crate::peer::message::{LogInfo, LogInfoRequest};
 use crate::runtime::run_blocking;
 use crate::timing::CONNECT_AND_RPC_TIMEOUT;
@@ -37,6 +38,12 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The other members may be about to elect a leader. They need this member's vote only if they cannot.
 const RELEARN_DELAY: Duration = Duration::from_secs(2);
 
+/// What the operator of a restored member that waits can do.
+const WAITING_ADVICE: &str = "If the other members have a leader, stop this member, run raftlookupd recover --set-aside \
+    --data-path=DIR, and start it with the current members in --initial-cluster. Otherwise, start the members that are \
+    down, first the one with the newest data. If they are lost for good, stop all members, and run raftlookupd recover \
+    at the member with the newest data";
+
 /// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
 /// back, the member relearns its history from them, or sets the data aside and starts over.
 pub(in crate::node) async fn open_and_join(
@@ -46,6 +53,7 @@ pub(in crate::node) async fn open_and_join(
     let config = Arc::new(config);
     loop {
         let mut opened = OpenedMember::open(&environment, config.clone()).await?;
+        let stored = opened.load_rollback().await?;
         // Raft has not started yet, so a process that is fenced here has neither voted nor acknowledged anything.
         match opened.check_fencing().await {
             None => {
@@ -58,7 +66,7 @@ pub(in crate::node) async fn open_and_join(
             }
             Some(FenceReason::RolledBack { reported_by }) => {
                 // Either outcome changes the data path, so the next iteration opens and checks it again.
-                recover_from_rollback(opened, &reported_by).await?;
+                recover_from_rollback(opened, &reported_by, stored).await?;
             }
         }
     }
@@ -70,6 +78,52 @@ impl OpenedMember {
         self.stop.cancel();
         self.tasks.shutdown().await;
         self.store
+    }
+
+    /// Fences this process for the stored records, as if their witnesses had just responded with them. Returns the
+    /// records that count.
+    async fn load_rollback(&self) -> Result<WitnessRecords> {
+        let data_path = self.config.data_path.clone();
+        let (me, instance) = (self.local_identity.clone(), self.identity.instance);
+        run_blocking(move || {
+            let Some(stored) = rollback_file::load(&data_path)? else {
+                return Ok(WitnessRecords::new());
+            };
+            let cluster = me.cluster_node_id().map(|own| own.cluster);
+            if (Some(stored.cluster), stored.instance) == (cluster, instance) {
+                for (witness, shown) in stored.records {
+                    // The operator may have put the newest files back.
+                    if !me.covers_peer_record(&shown.record) {
+                        me.fence_unless_forked(witness, shown);
+                    }
+                }
+            }
+            let records = me.fencing_records();
+            if records.is_empty() {
+                // Otherwise they would count again when the boot history has dropped their boots.
+                rollback_file::remove(&data_path)?;
+            }
+            Ok(records)
+        })
+        .await
+    }
+
+    /// Stores the records that have fenced this process, unless they are the `stored` ones.
+    async fn store_rollback(&self, stored: &mut WitnessRecords) -> Result<()> {
+        let me = &self.local_identity;
+        let records = me.fencing_records();
+        let Some(own) = me.cluster_node_id().filter(|_| records != *stored) else {
+            return Ok(());
+        };
+        let rollback = StoredRollback {
+            cluster: own.cluster,
+            instance: self.identity.instance,
+            records: records.clone(),
+        };
+        let data_path = self.config.data_path.clone();
+        run_blocking(move || Ok(rollback_file::save(&data_path, &rollback)?)).await?;
+        *stored = records;
+        Ok(())
     }
 
     /// Performs a handshake with every known address, including this member's own, to find out whether this process is
@@ -100,12 +154,20 @@ impl OpenedMember {
     }
 }
 
-/// Recovers from a rollback after which this member has not continued. `witness` remembers what the member lacks.
-async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()> {
+/// Recovers from a rollback after which this member has not continued. `witness` remembers what the member lacks, and
+/// `stored` has the records that are on disk already.
+async fn recover_from_rollback(
+    opened: OpenedMember,
+    witness: &str,
+    mut stored: WitnessRecords,
+) -> Result<()> {
     let (config, hello) = (&opened.config, &opened.hello);
     let started_at = Instant::now();
     let mut last_logged: Option<Instant> = None;
     loop {
+        // Each round may find another witness. If the disk fails, an exit would lose the records, so the member goes on,
+        // and the next round tries again.
+        let store_error = opened.store_rollback(&mut stored).await.err();
         // Prefer to rejoin as a new member, which has no forgotten votes. That is safe only if the cluster does not
         // need this member's data or vote, which the leader must confirm in a new round.
         let addresses = peer_addresses(hello, &opened.verifier);
@@ -129,19 +191,32 @@ async fn recover_from_rollback(opened: OpenedMember, witness: &str) -> Result<()
             return relearn_from(opened, evidence, witness).await;
         }
         // Neither way is safe yet. Wait for more members, or for the operator.
+        let rollback = describe_rollback(&hello.name, witness);
+        let restart = restart_advice(store_error.as_ref());
+        let problem = format!("{rollback}, but {reason}. {restart}. {WAITING_ADVICE}");
+        config.startup.set_waiting(&problem);
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
-            let rollback = describe_rollback(&hello.name, witness);
-            let problem = format!("{rollback}, but {reason}. {WAITING_ADVICE}");
             tracing::warn!(
                 data_path = %config.data_path.display(),
                 remembered_by = witness,
                 problem,
                 "waiting for a quorum without this member, or for all other members"
             );
-            config.startup.set_waiting(&problem);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Says which restart would make a waiting member forget its rollback.
+fn restart_advice(store_error: Option<&Error>) -> String {
+    match store_error {
+        None => "Do not restart this member from the old copy again, because it would forget what it was told; an \
+                 ordinary restart is safe"
+            .into(),
+        Some(error) => format!(
+            "Do not restart this member until it has stored what it was told, which fails for now: {error}"
+        ),
     }
 }
 
@@ -171,6 +246,8 @@ pub(in crate::node) async fn relearn_from(
         // From here on, this member votes only in terms after all of theirs, and only for a log that is at least as up
         // to date as the newest of them. That covers whatever it has forgotten.
         relearn(&store, own, &records, &logs)?;
+        // A witness may have been restored too since it told this member, so that no voter has its record any more.
+        rollback_file::remove(store.data_path())?;
         Ok(store.close()?)
     })
     .await?;
@@ -213,6 +290,11 @@ async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, Pe
     // A caller that this member cannot reach may know that these voters have been replaced.
     let witnesses = opened.local_identity.recent_witnesses();
     if !witnesses.iter().all(|it| evidence.contains_key(&it.id)) {
+        return None;
+    }
+    // So may a peer that has fenced this member, however long it has been down since.
+    let fenced_by = opened.local_identity.fencing_records();
+    if !fenced_by.keys().all(|id| evidence.contains_key(id)) {
         return None;
     }
     let own = opened.local_identity.cluster_node_id()?.id;

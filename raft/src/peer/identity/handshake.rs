@@ -20,7 +20,9 @@ use crate::health::describe_rollback;
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::message::{ConnectionClass, Release};
 
-pub(crate) use admission::{Evidence, FenceReason, LocalIdentity, RemoteCaller};
+pub(crate) use admission::{
+    Evidence, FenceReason, LocalIdentity, RemoteCaller, WitnessRecord, WitnessRecords,
+};
 pub use wire::MAGIC;
 pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip_body};
 

@@ -108,6 +108,29 @@ fn members_that_are_all_restored_accept_one_another() {
     });
 }
 
+/// Only the leader knows what the copy lacks, and its machine takes longest to boot.
+#[test]
+fn a_restored_member_still_waits_after_a_power_failure() {
+    play_idle(|world, leader, [restored, absent]| {
+        world.crash(absent);
+        world.stop_and_copy(restored);
+        world.commit(leader, &create_topic("newer"));
+        world.restore_copy(restored, world.status_of(restored).id, false);
+        world.run_until(|world| world.waits_as_restored(restored));
+        for host in [leader, restored] {
+            world.reset_machine(host);
+        }
+        [restored, absent]
+            .into_iter()
+            .for_each(|it| world.repair(it));
+        world.run_for(5 * SECOND);
+        assert!(world.waits_as_restored(restored));
+        world.end_restore(restored);
+        world.require_same_state();
+        assert!(world.has_topic(restored, "newer"));
+    });
+}
+
 #[test]
 #[ignore = "run by tests/run long"]
 fn a_restored_copy_from_the_same_boot_is_detected() {

@@ -1,5 +1,7 @@
 //! Tests the start of member 1 on a copy of its data path. Its connections are in memory.
 
+mod restarts;
+
 use std::net::SocketAddr;
 
 use raftlookupd_storage::wal::StoredVote;
@@ -21,8 +23,8 @@ fn address(id: MemberId) -> String {
     format!("127.0.0.1:{id}")
 }
 
-/// Opens member 1 of cluster 7, whose `--initial-cluster` has members 2 and 3.
-async fn open(dir: &TempDir, hosts: &FakeHosts) -> OpenedMember {
+/// The settings of member 1, whose `--initial-cluster` has members 2 and 3.
+fn settings(dir: &TempDir, hosts: &FakeHosts) -> (Environment, MemberConfig) {
     let connector = hosts.connector();
     let environment = Environment {
         dialer: Arc::new(move |address: SocketAddr, mss| connector(address.to_string(), mss)),
@@ -33,6 +35,12 @@ async fn open(dir: &TempDir, hosts: &FakeHosts) -> OpenedMember {
         bootstrap_mode: BootstrapMode::InitialCluster(listed.into()),
         ..config(dir)
     };
+    (environment, config)
+}
+
+/// Opens that member as one of cluster 7.
+async fn open(dir: &TempDir, hosts: &FakeHosts) -> OpenedMember {
+    let (environment, config) = settings(dir, hosts);
     let opened = OpenedMember::open(&environment, Arc::new(config))
         .await
         .unwrap();
@@ -248,8 +256,11 @@ fn a_restored_member_sets_its_data_aside_only_if_confirmed_and_relearns_only_wit
             start_other_voters(&hosts, confirmation);
             let opened = open(&dir, &hosts).await;
             let (log, config) = (opened.store.log(), opened.config.clone());
-            let recovered =
-                tokio::time::timeout(timeout, recover_from_rollback(opened, "m2")).await;
+            let recovered = tokio::time::timeout(
+                timeout,
+                recover_from_rollback(opened, "m2", WitnessRecords::new()),
+            )
+            .await;
             assert_eq!(
                 matches!(recovered, Ok(Ok(()))),
                 is_set_aside || has_relearned

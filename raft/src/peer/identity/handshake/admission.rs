@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
 use raftlookupd_storage::registry::values::MemberId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -43,6 +44,17 @@ pub(crate) struct Witness {
     pub(crate) evidence: Evidence,
     seen_at: Instant,
 }
+
+/// The record with which a witness has responded to this member's dial.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WitnessRecord {
+    /// The name of the witness.
+    pub(crate) name: String,
+    pub(crate) record: PeerRecord,
+}
+
+/// Such records, by the ids of their witnesses.
+pub(crate) type WitnessRecords = BTreeMap<MemberId, WitnessRecord>;
 
 /// What a witness has shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,6 +102,8 @@ pub(crate) struct LocalIdentity {
     /// The peers whose last handshake showed that they or this member were rolled back, with their addresses.
     conflicts: Mutex<BTreeMap<MemberId, String>>,
     witnesses: watch::Sender<Vec<Witness>>,
+    /// The records that have fenced this process. Unlike the witnesses, they do not expire.
+    fencing_records: Mutex<WitnessRecords>,
 }
 
 impl LocalIdentity {
@@ -125,6 +139,7 @@ impl LocalIdentity {
             forgotten: Mutex::default(),
             conflicts: Mutex::default(),
             witnesses: watch::Sender::default(),
+            fencing_records: Mutex::default(),
         })
     }
 
@@ -255,6 +270,27 @@ impl LocalIdentity {
             }
             replaces
         });
+    }
+
+    /// Fences this process for a record that the data path does not cover. A member that has continued since the restore
+    /// is not fenced, because its side may have the only quorum.
+    pub(crate) fn fence_unless_forked(&self, witness: MemberId, shown: WitnessRecord) {
+        if self.has_forked(&shown.record) {
+            return;
+        }
+        let reported_by = shown.name.clone();
+        {
+            let mut records = self.fencing_records.lock();
+            if records.len() < MAX_WITNESSES {
+                records.entry(witness).or_insert(shown);
+            }
+        }
+        self.fence(FenceReason::RolledBack { reported_by });
+    }
+
+    /// The first record with which each witness has fenced this process.
+    pub(crate) fn fencing_records(&self) -> WitnessRecords {
+        self.fencing_records.lock().clone()
     }
 
     /// Subscribes to the reason why this process is fenced.
