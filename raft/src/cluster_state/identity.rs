@@ -224,7 +224,9 @@ pub fn is_single_member(data_path: &Path) -> Result<bool> {
 }
 
 impl IdentityFile {
-    /// Reads the identity, or creates one for an empty data path, and advances the incarnation.
+    /// Reads the identity, or creates one for an empty data path, and advances the incarnation. A member of a cluster
+    /// has to [save](Self::save) that incarnation once it has found that it is not fenced. Otherwise, the restarts of a
+    /// restored member that waits would make up for the incarnations that it lacks.
     pub(crate) fn open(
         data_path: &Path,
         name: &str,
@@ -240,7 +242,9 @@ impl IdentityFile {
         });
         identity.incarnation += 1;
         let opened = IdentityFile::new(data_path);
-        opened.save(&identity)?;
+        if identity.membership.is_none() {
+            opened.save(&identity)?;
+        }
         Ok((opened, identity))
     }
 

@@ -183,6 +183,8 @@ impl OpenedMember {
         random: fn() -> u128,
     ) -> Result<OwnMembership> {
         if let Some(own) = &self.identity.membership {
+            // Opening has advanced the incarnation only in memory.
+            block_in_place(|| self.identity_file.save(&self.identity))?;
             return Ok(own.clone());
         }
         let (config, hello) = (&self.config, &self.hello);

@@ -110,6 +110,21 @@ fn a_member_that_was_told_still_waits_after_a_restart() {
 }
 
 #[test]
+fn only_a_start_that_does_not_wait_begins_an_incarnation() {
+    run(async {
+        let member = Restored::new().await;
+        assert!(member.starts().await);
+        member.change_identity(|identity| assert_eq!(identity.incarnation, 2));
+        let record = PeerRecord {
+            incarnation: 4,
+            ..member.covered
+        };
+        member.wait_for(2, record).await;
+        assert!(!member.starts().await);
+    });
+}
+
+#[test]
 fn a_stored_record_counts_only_for_its_data_path_and_while_that_lacks_it() {
     type Change = fn(&mut StoredRollback, PeerRecord);
     let changes: [Change; 3] = [
