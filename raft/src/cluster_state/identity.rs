@@ -158,17 +158,21 @@ pub(crate) fn relearn(
         node_id: own,
         committed: false,
     };
+    let watermark = AckWatermark::new(LeaderId::new(vote.term, own), 0);
+    let newest = logs.iter().filter_map(|log| log.last_log_id).max();
+    let (history_file, mut boot_history) = load_boot_history(store.data_path())?;
+    // After a crash, the new vote alone would make this member seem to have continued from its copy, and it would no longer
+    // wait. So it must already refuse the candidates that lack a part of the newest log.
+    boot_history.relearn([], watermark, newest);
+    history_file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
     store.log().save_vote(vote)?;
     let (file, mut identity) = IdentityFile::read(store.data_path())?;
     let incarnations = known.iter().map(|known| known.incarnation);
     identity.incarnation = incarnations.fold(identity.incarnation, u64::max);
     file.save(&identity)?;
-    // The boot history is written last, since the peers accept this member from then on.
-    let (file, mut boot_history) = load_boot_history(store.data_path())?;
-    let vote = AckWatermark::new(LeaderId::new(vote.term, own), 0);
-    let newest = logs.iter().filter_map(|log| log.last_log_id).max();
-    boot_history.relearn(known.iter().map(|known| known.boot_id), vote, newest);
-    file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
+    // The boots are written last, since the peers accept this member from then on.
+    boot_history.relearn(known.iter().map(|known| known.boot_id), watermark, newest);
+    history_file.save(&encode(BOOT_HISTORY_DESCRIPTION, &boot_history)?)?;
     Ok(())
 }
 
@@ -350,6 +354,21 @@ mod tests {
                 "{record:?}"
             );
         }
+    }
+
+    #[test]
+    fn an_interrupted_relearning_leaves_no_new_vote_without_its_restriction() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let log = LogInfo {
+            term: 4,
+            last_log_id: Some(crate::types::LogId::new(LeaderId::new(4, 2), 9)),
+            voters: Vec::new(),
+        };
+        // The identity, which is written after the vote, is missing.
+        relearn(&store, 1, &[], &[log]).unwrap_err();
+        assert_eq!(store.log().vote().unwrap().unwrap().term, 5);
+        assert!(!record_boot(&store, 1).unwrap().may_vote_for(None));
     }
 
     #[test]
