@@ -90,7 +90,7 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
             .presenting_record_of(id)
             .call_any_address(id, &node, hello.clone(), CONNECT_AND_RPC_TIMEOUT)
             .await;
-        let members = members_with_leader(response, cluster);
+        let members = members_with_leader(response, cluster, view);
         let unknown = members.is_some_and(|all| all.iter().all(|(id, _)| *id != view.own_id()));
         confirmations.extend(unknown.then_some(id));
     }
@@ -108,7 +108,7 @@ async fn voters_known_to_listed_member(
     let listed = hello.initial_cluster.iter();
     for (_, address) in listed.filter(|(name, _)| *name != hello.name) {
         let response = peers.call_address(address, hello.clone(), CONNECT_AND_RPC_TIMEOUT);
-        let Some(mut members) = members_with_leader(response.await, cluster) else {
+        let Some(mut members) = members_with_leader(response.await, cluster, view) else {
             continue;
         };
         // A Hello does not tell voters from learners, and an announced member would never confirm anything.
@@ -116,8 +116,7 @@ async fn voters_known_to_listed_member(
         let log = log.await.ok()?;
         members.retain(|(id, _)| log.voters.iter().any(|(voter, _)| voter == id));
         // An old copy from before this member's admission can have a leader too. It must not confirm a removal.
-        let is_behind = log.last_log_id.map_or(0, |id| id.index) < view.membership_index()
-            || members.iter().any(|(id, _)| view.is_former_member(*id));
+        let is_behind = log.last_log_id.map_or(0, |id| id.index) < view.membership_index();
         if !is_behind {
             return Some(members);
         }
@@ -125,13 +124,19 @@ async fn voters_known_to_listed_member(
     None
 }
 
-/// The members that a peer lists, if it belongs to this cluster and has a leader.
+/// The members that a peer lists, if it belongs to this cluster, has a leader, and lists no former member.
 fn members_with_leader(
     response: Result<HelloResponse, CallError>,
     cluster: u128,
+    view: &ClusterView,
 ) -> Option<Vec<(MemberId, PeerNode)>> {
     let formed = response.ok()?.cluster?;
-    (formed.id == cluster && formed.leader.is_some()).then_some(formed.members)
+    // Node ids are never used again, so such a list is older than this member's, whoever responds at that address.
+    let is_older = formed
+        .members
+        .iter()
+        .any(|(id, _)| view.is_former_member(*id));
+    (formed.id == cluster && formed.leader.is_some() && !is_older).then_some(formed.members)
 }
 
 #[cfg(test)]
@@ -350,6 +355,20 @@ mod tests {
     fn the_current_voters_confirm_a_removal_although_a_voter_of_the_copy_is_gone() {
         run(async {
             assert!(finds_removal(&[1, 2, 3], &[2, 4, 5], 20, None).await);
+        });
+    }
+
+    /// The processes at the addresses of members 4 and 5 have a leader, and do not list member 1.
+    #[test]
+    fn old_copies_at_the_addresses_of_the_voters_confirm_no_removal() {
+        run(async {
+            for (members, expected) in [([2, 3], false), ([4, 5], true)] {
+                let response = Some((CLUSTER, Some(members[0]), members.to_vec()));
+                let fixture = Fixture::new([response.clone(), response]);
+                let view = FakeMetrics::with_only(&[1, 4, 5], 10).view();
+                let is_removed = is_removed(&hello(1), CLUSTER, &view, &fixture.peers).await;
+                assert_eq!(is_removed, expected, "{members:?}");
+            }
         });
     }
 
