@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_storage::feature_level::CURRENT_LEVEL;
@@ -15,11 +14,8 @@ use tokio::time::Instant;
 use super::{ClusterNodeId, ConnectionRefusal, HandshakeRequest, MAX_NAME_BYTES, PeerIdentity};
 use crate::error::{Error, Result};
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
+use crate::timing::WITNESS_TIMEOUT;
 use crate::types::LogId;
-
-/// A witness that has not been in contact for this long counts as stopped for good. A restart or an election takes less
-/// time.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// More members than any cluster has. The callers choose their ids, so the number needs a bound.
 const MAX_WITNESSES: usize = 64;
