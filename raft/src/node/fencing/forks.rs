@@ -43,6 +43,7 @@ use crate::peer::identity::handshake::Evidence;
 use crate::peer::message::Hello;
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
+use crate::timing::FORK_ALARM_TIMEOUT;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -135,8 +136,11 @@ impl ForkMonitor {
         let mut callers = local_identity.recent_witnesses().into_iter();
         let caller = callers.find(|caller| match caller.evidence {
             Evidence::Record => true,
-            // Once this member's history has removed the caller, the operator has chosen that history.
-            Evidence::RecordAfterFork => !is_removed(caller.id),
+            // Once this member's history has removed the caller, the operator has chosen that history. A caller that was
+            // emptied can also rejoin under the same id, and only the end of its calls shows that.
+            Evidence::RecordAfterFork => {
+                !is_removed(caller.id) && caller.seen_at.elapsed() < FORK_ALARM_TIMEOUT
+            }
             Evidence::UnknownId => false,
         });
         if let Some(caller) = caller {
@@ -337,13 +341,14 @@ mod tests {
             let witness = "m2".into();
             let raised = Some(Alarm::RollbackShownByCaller { witness });
             me.record_witness(2, "m2", Evidence::UnknownId);
-            for evidence in [Evidence::Record, Evidence::RecordAfterFork] {
+            for (evidence, seconds) in [(Evidence::Record, 29), (Evidence::RecordAfterFork, 5)] {
                 assert_eq!(alarm(), None);
                 me.record_witness(2, "m2", evidence);
-                sleep(Duration::from_secs(29)).await;
+                sleep(Duration::from_secs(seconds)).await;
                 assert_eq!(alarm(), raised);
                 sleep(Duration::from_secs(2)).await;
             }
+            assert_eq!(alarm(), None);
 
             let removal = Proposal {
                 batches: Vec::new(),

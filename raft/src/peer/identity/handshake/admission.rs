@@ -38,7 +38,7 @@ pub(crate) struct Witness {
     pub(crate) id: MemberId,
     pub(crate) name: String,
     pub(crate) evidence: Evidence,
-    seen_at: Instant,
+    pub(crate) seen_at: Instant,
 }
 
 /// The record with which a witness has responded to this member's dial.
