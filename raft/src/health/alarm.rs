@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::health::format::{describe_rollback, human_duration, human_size};
+use crate::timing::WITNESS_TIMEOUT;
 
 /// A setting that must be the same at all members, as operators write it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -250,8 +251,12 @@ impl Alarm {
                 "{}: run `raftlookupd status` at {witness}. If {witness} has a quorum without {member}, stop {member}, \
                  run `raftlookupd recover --set-aside --data-path=DIR` there, and start it with the current members \
                  in --initial-cluster. Otherwise, keep {member} running, and start the members that are down, as \
-                 {witness} lists them",
-                describe_rollback(member, witness)
+                 {witness} lists them. If none is down, restart {member} with all of those members in \
+                 --initial-cluster. To give up the newer data instead, stop {witness} for good, and wait {}. If neither \
+                 gives a quorum, stop all members, and run `raftlookupd recover --force-new-cluster --data-path=DIR` at \
+                 the one whose data you want to keep",
+                describe_rollback(member, witness),
+                human_duration(WITNESS_TIMEOUT)
             ),
             Alarm::OnlyVoterRolledBack { witness } => format!(
                 "{}. In that copy, {member} is the only voter, so it marks its responses as stale and refuses changes. \
@@ -306,5 +311,25 @@ impl RaisedAlarm {
             AlarmKind::decode(&self.kind),
             AlarmKind::ReadsFail | AlarmKind::WritesFail
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_abstains_names_the_simple_ways_out_before_a_recovery() {
+        let witness = "m4".into();
+        let summary = Alarm::RollbackShownByCaller { witness }
+            .raised_by("m1")
+            .summary;
+        let steps = [
+            "If none is down, restart m1",
+            "stop m4 for good",
+            "--force-new-cluster",
+        ];
+        let positions = steps.map(|step| summary.find(step).expect(&summary));
+        assert!(positions.is_sorted(), "{summary}");
     }
 }

@@ -41,8 +41,9 @@ const RELEARN_DELAY: Duration = Duration::from_secs(2);
 /// What the operator of a restored member that waits can do.
 const WAITING_ADVICE: &str = "If the other members have a leader, stop this member, run raftlookupd recover --set-aside \
     --data-path=DIR, and start it with the current members in --initial-cluster. Otherwise, start the members that are \
-    down, first the one with the newest data. If they are lost for good, stop all members, and run raftlookupd recover \
-    at the member with the newest data";
+    down, first the one with the newest data. If none is down, restart this member with all current members in \
+    --initial-cluster, including any that is still joining. If that gives no quorum, or members are lost for good, stop all \
+    members, and run raftlookupd recover at the member with the newest data";
 
 /// Opens the data path, and bootstraps or joins a cluster. If the peers' records show that the data path was rolled
 /// back, the member relearns its history from them, or sets the data aside and starts over.

@@ -246,6 +246,7 @@ fn a_member_that_cannot_store_a_record_waits_warns_and_retries() {
             assert_eq!(stored.records.len(), witnesses);
         };
         expect("an ordinary restart is safe", 1).await;
+        expect("If none is down, restart this member", 1).await;
 
         let obstacle = member.file().with_extension("tmp");
         std::fs::create_dir(&obstacle).unwrap();
