@@ -52,11 +52,6 @@ fn estimate_last_compaction(metrics: &RaftMetrics, entries_per_snapshot: u64) ->
     index(metrics.snapshot).min(kept_up_to)
 }
 
-/// Whether an early snapshot is likely to free more than it takes. Only whole segments of the log are freed.
-fn frees_space(log_bytes: u64, newest_snapshot_bytes: u64) -> bool {
-    log_bytes > MAX_SEGMENT_BYTES.max(newest_snapshot_bytes)
-}
-
 impl Compaction {
     /// Takes snapshots until the member stops. A disk that is full is also almost full.
     pub(crate) async fn run(self, is_almost_full: impl Fn() -> bool, is_full: impl Fn() -> bool) {
@@ -73,8 +68,7 @@ impl Compaction {
             // Installing a snapshot purges the log as well.
             let compacted = compacted.max(index(metrics.purged));
             let entries = index(metrics.last_applied).saturating_sub(compacted);
-            let snapshot_bytes = self.snapshots.newest_size().unwrap_or(0);
-            let is_urgent = is_almost_full() && entries > 0 && frees_space(bytes, snapshot_bytes);
+            let is_urgent = is_almost_full() && entries > 0 && self.frees_space(bytes);
             if !is_urgent && !self.is_due(entries, bytes - retained_bytes) {
                 continue;
             }
@@ -88,6 +82,11 @@ impl Compaction {
                 None => return,
             }
         }
+    }
+
+    /// Whether an early snapshot is likely to free more than it takes. Only whole segments of the log are freed.
+    fn frees_space(&self, log_bytes: u64) -> bool {
+        log_bytes > MAX_SEGMENT_BYTES.max(self.snapshots.newest_size().unwrap_or(0))
     }
 
     fn is_due(&self, entries: u64, new_log_bytes: u64) -> bool {
@@ -128,6 +127,8 @@ impl Compaction {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_storage::data_dir::Store;
+
     use super::*;
     use crate::tests::fixtures::run_in_real_time;
     use crate::tests::follower::Follower;
@@ -187,9 +188,21 @@ mod tests {
 
     #[test]
     fn an_early_snapshot_needs_a_log_that_is_larger_than_a_segment_and_the_newest_snapshot() {
-        let segment = MAX_SEGMENT_BYTES;
-        assert!(frees_space(segment + 1, 0) && !frees_space(segment, 0));
-        assert!(frees_space(3 * segment + 1, 3 * segment));
-        assert!(!frees_space(3 * segment, 3 * segment));
+        run_in_real_time(async {
+            let (member, segment) = (Follower::start().await, MAX_SEGMENT_BYTES);
+            let mut compaction = compaction_of(&member);
+            assert!(compaction.frees_space(segment + 1) && !compaction.frees_space(segment));
+
+            // A store reads only the sizes of its snapshots when it opens.
+            let dir = tempfile::tempdir().unwrap();
+            Store::open(dir.path()).unwrap().close().unwrap();
+            let path = dir.path().join("snapshots/0000000000000001.snapshot");
+            let file = std::fs::File::create(path).unwrap();
+            file.set_len(3 * segment).unwrap();
+            compaction.snapshots = Store::open(dir.path()).unwrap().snapshots();
+            assert!(
+                compaction.frees_space(3 * segment + 1) && !compaction.frees_space(3 * segment)
+            );
+        });
     }
 }
