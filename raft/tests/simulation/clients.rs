@@ -15,8 +15,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftlookupd_raft::{Error, NodeHandle};
 use raftlookupd_storage::event::Event;
+use raftlookupd_storage::registry::values::Requester;
 
-use super::context::{Time, now, running_host};
+use super::context::{Time, now, one_in, running_host};
 use super::observer;
 use creates::Creates;
 use cycles::Cycles;
@@ -176,7 +177,12 @@ impl Clients {
 }
 
 async fn write(node: &NodeHandle, event: Event, timeout: Duration) -> Outcome {
-    let result = node.write(event.clone(), None, timeout).await;
+    // A client takes an event of its own in the batch, which shifts the positions of the results.
+    let client = one_in(2).then(|| Requester {
+        address: "192.0.2.1:1".into(),
+        token: None,
+    });
+    let result = node.write(event.clone(), client, timeout).await;
     tracing::info!("{event:?}: {result:?}");
     match result {
         Ok(()) => Outcome::Acknowledged,
