@@ -61,6 +61,15 @@ impl Entries {
         }
     }
 
+    /// The first entry that has this member and is known to be committed.
+    pub fn admission_of(&self, id: MemberId) -> Option<LogId> {
+        let mut memberships = self.memberships.iter();
+        let admission = memberships.find(|(entry, membership)| {
+            membership.get_node(&id).is_some() && self.is_known_committed(**entry)
+        });
+        admission.map(|(entry, _)| *entry)
+    }
+
     /// Whether the log that ends with `last` contains this entry.
     pub fn contains(&self, mut last: Option<LogId>, entry: LogId) -> bool {
         while let Some(later) = last.filter(|last| last.index > entry.index) {

@@ -161,6 +161,29 @@ impl World {
         Some(health)
     }
 
+    /// **A registry that is served was once complete.** A member that has joined has applied at least its own admission.
+    pub fn check_served_registries(&self) {
+        let serves = |node: &NodeHandle| {
+            (node.has_registry() || node.is_caught_up()).then(|| node.member_id())
+        };
+        for host in (0..HOSTS).filter(|host| self.has_clients(*host)) {
+            let Some(id) = self.inspect(host, serves).flatten() else {
+                continue;
+            };
+            observer::check(|invariants| {
+                let admission = invariants
+                    .entries
+                    .admission_of(id)
+                    .map_or(0, |entry| entry.index);
+                let applied = invariants.reads.applied_at(host);
+                assert!(
+                    applied >= admission,
+                    "member {id} serves the registry of entry {applied}, but was admitted by entry {admission}"
+                );
+            });
+        }
+    }
+
     /// **Only a restored member is taken for one.** A member that abstains has this alarm too.
     pub fn check_rollback_alarms(&self) {
         for host in (0..HOSTS).filter(|host| !self.hosts[*host].is_restored) {

@@ -74,6 +74,10 @@ impl Reads {
         }
     }
 
+    pub fn applied_at(&self, host: HostId) -> u64 {
+        self.applied[&host]
+    }
+
     pub fn highest_applied(&self) -> u64 {
         self.highest_applied.last().map_or(0, |(_, index)| *index)
     }

@@ -328,6 +328,9 @@ impl World {
         if self.settings.read_lease {
             self.check_leases();
         }
+        if now().is_multiple_of(10) {
+            self.check_served_registries();
+        }
         if now().is_multiple_of(SECOND / 2) {
             self.check_rollback_alarms();
         }
@@ -343,7 +346,7 @@ impl World {
     }
 
     /// Clients avoid a member that was restored to its time as the only voter, while it may answer as current.
-    fn has_clients(&self, host: HostId) -> bool {
+    pub fn has_clients(&self, host: HostId) -> bool {
         observer::only_voter(host).is_none_or(|state| state == OnlyVoter::Reached)
     }
 
