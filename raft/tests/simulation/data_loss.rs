@@ -114,6 +114,10 @@ impl World {
         self.run_for(3 * SECOND);
         self.restore_copy(host, self.status_of(host).id, !one_in(8));
         self.run_until_told(host);
+        if one_in(2) {
+            // The member forgets a caller after 30 seconds, unless further calls renew it.
+            self.run_for(35 * SECOND);
+        }
         for other in absent {
             self.repair(other);
             self.start_if_replaced(other);
