@@ -170,3 +170,61 @@ fn a_copy_without_entries_rejoins_by_itself_although_it_abstains() {
         world.end_restore(restored);
     });
 }
+
+/// The copy has a leader, itself, and its id was removed, so nobody has a record of it.
+#[test]
+#[ignore = "run by tests/run long"]
+fn an_old_only_voter_confirms_no_removal_during_an_outage() {
+    play(|world, first, []| {
+        world.is_idle = true;
+        world.keep_copy(first);
+        for host in [1, 2] {
+            world.require_recovery(HEALTH_DELAY);
+            world.add(first, host);
+        }
+        world.require_recovery(HEALTH_DELAY);
+        world.wipe(first);
+        world.require_recovery(HEALTH_DELAY);
+        world.run_for(3 * SECOND);
+        // A leader does not ask whether it was removed.
+        let leads = world.leader().unwrap().0 == 1;
+        let (follower, other) = if leads { (2, 1) } else { (1, 2) };
+        world.crash(other);
+        world.restore_copy(first, world.status_of(first).id, true);
+        world.run_for(SECOND);
+        world.repair(first);
+        world.run_for(12 * SECOND);
+        assert!(world.hosts[follower].process.is_some());
+    });
+}
+
+/// The cluster has shrunk to the restored member, and has grown on other machines. A removed machine has kept its data.
+#[test]
+#[ignore = "run by tests/run long"]
+fn a_member_that_was_told_does_not_relearn_from_a_removed_machine() {
+    play_idle(|world, restored, [gone, removed]| {
+        world.keep_copy(restored);
+        for host in [gone, removed] {
+            world.require_recovery(HEALTH_DELAY);
+            world.request_removal(restored, host, true);
+            world.await_pending_change();
+        }
+        for host in [3, 4] {
+            world.require_recovery(HEALTH_DELAY);
+            world.add(restored, host);
+        }
+        world.require_recovery(HEALTH_DELAY);
+        world.crash(4);
+        world.commit(restored, &create_topic("newer"));
+        let id = world.status_of(restored).id;
+        [restored, 3].into_iter().for_each(|it| world.crash(it));
+        world.repair(4);
+        world.stop(removed);
+        world.hosts[removed].has_old_list = true;
+        world.start(removed);
+        world.run_for(SECOND);
+        world.restore_copy(restored, id, true);
+        world.run_for(15 * SECOND);
+        assert!(world.inspect(restored, |_| ()).is_none(), "it has started");
+    });
+}
