@@ -2,8 +2,8 @@
 //!
 //! | restored member | what may be left to the operator |
 //! |---|---|
-//! | has a removed id | It exits. With an old list, the other members may say so instead. |
-//! | has an old list | It exits, waits at its start, or raises an alarm, and names the way out. |
+//! | has a removed id | It exits. If its list has no current voter, the other members may say so instead. |
+//! | has an old list | It exits or raises an alarm, and names the way out. If its list has no current voter, it may also wait at its start. |
 //! | is the only voter in its copy | It raises an alarm, and serves nothing as current once it is called. After it has followed a leader, that is excused only if it would need a snapshot. |
 
 use raftlookupd_raft::health::Alarm;
@@ -94,8 +94,13 @@ impl World {
         let has_old_list = self.hosts[host].has_old_list;
         let Some(alarms) = self.inspect(host, NodeHandle::alarms) else {
             let (reason, _) = self.hosts[host].startup.wait_reason().unwrap_or_default();
-            assert!(has_old_list, "{} still waits: {reason}", name(host));
-            if !self.hosts[host].is_restored {
+            let is_restored = self.hosts[host].is_restored;
+            assert!(
+                has_old_list && !(is_restored && self.lists_current_voter(host)),
+                "{} still waits: {reason}",
+                name(host)
+            );
+            if !is_restored {
                 // It has set its data aside, and finds nobody.
                 self.correct_list(host);
             }
@@ -110,7 +115,8 @@ impl World {
         if has_removed_id && only_voter.is_none() {
             let refusals = self.refusals_at(host);
             assert!(
-                has_old_list && refusals.iter().any(|it| it.contains(SET_ASIDE_ADVICE)),
+                !self.lists_current_voter(host)
+                    && refusals.iter().any(|it| it.contains(SET_ASIDE_ADVICE)),
                 "{} does not learn that its id was removed: {refusals:?}",
                 name(host)
             );
@@ -123,6 +129,13 @@ impl World {
             Alarm::RollbackShownByCaller { .. } => has_old_list,
             _ => false,
         })
+    }
+
+    /// Whether this host's list has the present address of another voter.
+    fn lists_current_voter(&self, host: HostId) -> bool {
+        let current = self.current_list(host);
+        let mut listed = self.hosts[host].list.iter().flatten();
+        listed.any(|(name, at)| *name != self.name(host) && current.get(name) == Some(at))
     }
 
     /// Whether a restored only voter knows no current member that could confirm a quorum, and lacks entries that the leader

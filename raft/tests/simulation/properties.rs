@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::health::Health;
+use raftlookupd_storage::own_files::ROLLBACK_FILE;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -194,6 +195,13 @@ impl World {
         }
     }
 
+    /// The same for a member that is fenced as rolled back.
+    pub fn check_is_restored(&self, host: HostId) {
+        if !self.hosts[host].is_restored {
+            observer::check(|_| panic!("{} lacks nothing, but is fenced", name(host)));
+        }
+    }
+
     /// The same for what a member says about the others.
     fn check_advice(&self, health: &Health) {
         for host in (0..HOSTS).filter(|host| !self.hosts[*host].is_restored) {
@@ -206,6 +214,27 @@ impl World {
                     );
                 });
             }
+        }
+    }
+
+    /// **A member exits as removed only if it is.** The newest committed membership lacks its id, or a registry has its
+    /// removal, which comes one entry earlier.
+    pub fn check_removal(&self, host: HostId) {
+        let listed_id = observer::with(|observer| {
+            let id = observer.invariants.members.get(&host)?.id;
+            let entries = &observer.invariants.entries;
+            let mut memberships = entries.memberships.iter();
+            let (_, newest) = memberships.rfind(|(entry, _)| entries.is_committed(**entry))?;
+            newest.get_node(&id).map(|_| id)
+        });
+        let Some(id) = listed_id else {
+            return;
+        };
+        let has_removal =
+            |node: &NodeHandle| node.read(|db| db.member(id).is_some_and(|row| row.removed));
+        let mut processes = self.hosts.iter().filter_map(|it| it.process.as_ref());
+        if !processes.any(|process| process.inspect(has_removal) == Some(true)) {
+            observer::check(|_| panic!("{} exits, but member {id} is not removed", name(host)));
         }
     }
 
@@ -227,6 +256,10 @@ impl World {
             .unchecked_since
             .take()
             .unwrap_or(started_at);
+        // A member that is fenced at its start writes this file before it relearns its history, or sets its data aside.
+        if self.data_path(host).join(ROLLBACK_FILE).exists() {
+            self.check_is_restored(host);
+        }
         let set_aside = self.data_path(host).join("set-aside-1");
         if !self.hosts[host].is_setting_aside && set_aside.with_extension("unfinished").exists() {
             self.hosts[host].is_setting_aside = true;

@@ -20,7 +20,7 @@ use super::disk::Space;
 use super::file_system::FileSystem;
 use super::network::{DIRECTORY_PREFIX, HOSTS, Network, address};
 use super::observer::{self, OnlyVoter};
-use super::operator::{Operator, PendingChange};
+use super::operator::{Operator, PendingChange, REMOVED_ERROR};
 use super::process::Process;
 use super::properties::RECOVERY_TIMEOUT;
 use super::tls::SimulatedTls;
@@ -367,8 +367,14 @@ impl World {
             _ if !host.file_system.has_power() => self.cut_power(id),
             None if has_used_disk => self.check_data_is_kept(id, started_at),
             None => {}
-            Some(error) if is_expected(error) => self.stop(id),
+            Some(error) if is_expected(error) => {
+                if error.to_string().contains(REMOVED_ERROR) {
+                    self.check_removal(id);
+                }
+                self.stop(id);
+            }
             Some(Error::DataPathOutdated(_)) => {
+                self.check_is_restored(id);
                 self.stop(id);
                 self.start(id);
             }
@@ -409,6 +415,7 @@ impl World {
                     "{} has stopped: {error}",
                     name(id)
                 );
+                self.check_removal(id);
                 self.stop(id);
                 // The machine that it was to replace has returned, and has kept its name. The operator tries again.
                 if self.is_replacement(id) {

@@ -17,6 +17,8 @@ impl World {
     fn start_clone(&mut self, host: HostId, original: HostId) {
         let copy = self.copy_path(original);
         self.hosts[host].expected_error = Some(CLONE_ERROR);
+        // The clone lacks whatever its original does after the copy.
+        self.hosts[host].is_restored = true;
         self.start_with(host, move |config| {
             act_as(config, original, [0, 1, 2]);
             config.data_path.clone_from(&copy);
@@ -45,6 +47,7 @@ fn a_clone_on_the_host_of_another_member_does_not_end_the_original() {
         world.run_for(SECOND);
         world.repair(replaced);
         world.require_exit(replaced, CLONE_ERROR);
+        world.hosts[replaced].is_restored = false;
         world.start_with(replaced, |_| {});
         world.require_nothing_lost();
     });
