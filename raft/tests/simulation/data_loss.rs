@@ -78,6 +78,9 @@ impl World {
         if is_needed {
             // A restored member first waits for a leader, and only then offers its vote.
             self.run_for(between(2 * SECOND..=8 * SECOND));
+            if self.waits_as_restored(host) && one_in(2) {
+                self.restart_abruptly(host);
+            }
         } else if one_in(3) {
             self.strike_when_recovered(host, faults);
         }
@@ -91,8 +94,8 @@ impl World {
         self.end_restore(host);
     }
 
-    /// Restores a voter after the other machines have moved or were replaced. Some members have been down since before the
-    /// copy. They return once the restored member has been told, and would be a quorum with it.
+    /// Restores a voter, usually after the other machines have moved or were replaced. Some members have been down since
+    /// before the copy. They return once the restored member has been told, and would be a quorum with it.
     pub fn restore_after_changes_of_machines(&mut self) {
         let mut present = shuffled(self.voters.clone());
         let absent = present.split_off(present.len() / 2 + 1);
@@ -100,13 +103,13 @@ impl World {
         absent.iter().for_each(|other| self.crash(*other));
         self.stop_and_copy(host);
         self.run_until(|world| world.leader().is_some());
-        let mut has_spare_voter = false;
+        let (changes_machines, mut has_spare_voter) = (!one_in(4), false);
         for other in &absent {
-            has_spare_voter |= one_in(2) && self.replace_and_wait(*other);
+            has_spare_voter |= changes_machines && one_in(2) && self.replace_and_wait(*other);
         }
         for other in present.iter().copied() {
             let is_replaced = has_spare_voter && one_in(2) && self.replace_and_wait(other);
-            if !is_replaced && !one_in(8) {
+            if changes_machines && !is_replaced && !one_in(8) {
                 self.move_and_wait(other);
             }
         }
@@ -114,13 +117,20 @@ impl World {
         self.run_for(3 * SECOND);
         self.restore_copy(host, self.status_of(host).id, !one_in(8));
         self.run_until_told(host);
-        if one_in(2) {
-            // The member forgets a caller after 30 seconds, unless further calls renew it.
-            self.run_for(35 * SECOND);
+        // The member forgets a caller after 30 seconds, unless further calls renew it.
+        self.run_for(choose(&[0, 3 * SECOND, 35 * SECOND, 35 * SECOND]));
+        let loses_witnesses = self.waits_as_restored(host) && !one_in(4);
+        if loses_witnesses {
+            // From here on, only the member's own disk shows what it lacks.
+            present.iter().for_each(|other| self.crash(*other));
+            self.restart_abruptly(host);
         }
         for other in absent {
             self.repair(other);
             self.start_if_replaced(other);
+        }
+        if loses_witnesses {
+            self.run_for(between(3 * SECOND..=8 * SECOND));
         }
         if one_in(3) {
             present.iter().for_each(|it| self.start_if_replaced(*it));
@@ -135,6 +145,11 @@ impl World {
         self.hosts[host].is_restored
             && self.hosts[host].process.is_some()
             && reason.contains("was restored from an older copy")
+    }
+
+    fn restart_abruptly(&mut self, host: HostId) {
+        choose(&[World::crash, World::cut_power])(self, host);
+        self.repair(host);
     }
 
     /// Waits until the cluster is healthy again. If the member has kept its data, it lacks nothing then.

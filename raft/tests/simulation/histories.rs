@@ -111,7 +111,7 @@ pub fn play_random_history() -> World {
     if one_in(8) {
         return play_operator_request();
     }
-    if one_in(16) {
+    if one_in(12) {
         return play_old_copy();
     }
     if one_in(7) {
