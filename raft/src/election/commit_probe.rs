@@ -82,6 +82,10 @@ impl CommitProbe {
                 Instant::now() + MIN_PROBE_ENTRY_INTERVAL.max(self.durable_index.sync_time());
             let mut acknowledged = BTreeSet::from([self.view.own_id()]);
             while !self.view.is_quorum(&acknowledged) {
+                // The timeout below never fires while a result is ready, as one always is if several voters are down.
+                if Instant::now() >= end {
+                    return count;
+                }
                 // Like openraft, send a follower one message at a time.
                 for (id, node) in self.view.other_voters() {
                     if !acknowledged.contains(&id) && in_flight.insert(id) {
@@ -135,7 +139,21 @@ impl CommitProbe {
 mod tests {
     use super::*;
     use crate::peer::message::Response;
-    use crate::tests::fixtures::{FakeMetrics, fake_peers, run};
+    use crate::tests::fixtures::{FakeHosts, FakeMetrics, fake_peers, run};
+
+    #[test]
+    fn a_probe_ends_on_time_although_most_voters_refuse_connections() {
+        run(async {
+            let probe = CommitProbe {
+                view: FakeMetrics::new(&[&[1, 2, 3, 4, 5]], Some(1)).view(),
+                peers: FakeHosts::default().verifier_and_client().1,
+                durable_index: DurableIndex::new(0),
+            };
+            let duration = Duration::from_millis(500);
+            let commits = tokio::time::timeout(3 * duration, probe.run(duration)).await;
+            assert_eq!(commits, Ok(0));
+        });
+    }
 
     #[test]
     fn a_probe_ends_on_time_however_long_the_disk_has_hung() {
