@@ -25,6 +25,7 @@ use raftlookupd_storage::wal::{RaftLog, StoredVote};
 use tokio::sync::oneshot;
 
 use crate::cluster_state::identity::{self, Identity, IdentityFile};
+use crate::cluster_state::rollback_file;
 use crate::consensus::data_path;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::state_machine::StateMachine;
@@ -107,6 +108,7 @@ pub async fn force_new_cluster(data_path: &Path, now: UnixMillis) -> Result<Data
     // The old cluster's id is replaced first: from here on, this member cannot vote there.
     file.save(&stored_member.identity)?;
     verifier::clear_known_peers(data_path)?;
+    rollback_file::remove(data_path)?;
     let log = store.log();
     let (last_term, next) = stored_member.last_log_id.map_or((0, 0), |last| {
         (last.leader_id.term, last.index.saturating_add(1))
@@ -473,10 +475,14 @@ mod tests {
         file.save(&identity).unwrap();
         let load_peers = || load_verifier(3, dir.path());
         verify_new_process(&load_peers(), 2).await;
+        let rollback = dir
+            .path()
+            .join(raftlookupd_storage::own_files::ROLLBACK_FILE);
+        std::fs::write(&rollback, "").unwrap();
 
         let contents = force_new_cluster(dir.path(), NOW).await.unwrap();
         assert_eq!((contents.vote_term, contents.last_entry), (9, (9, 3)));
-        assert!(load_peers().known_addresses().is_empty());
+        assert!(load_peers().known_addresses().is_empty() && !rollback.exists());
         assert!(identity::is_single_member(dir.path()).unwrap());
     }
 

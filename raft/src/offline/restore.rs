@@ -29,6 +29,7 @@ use raftlookupd_storage::rows::row_hash;
 use raftlookupd_storage::wal::StoredVote;
 
 use crate::cluster_state::identity::{Identity, IdentityFile, OwnMembership};
+use crate::cluster_state::rollback_file;
 use crate::consensus::applied_state::AppliedState;
 use crate::error::{Error, Result};
 use crate::types::{LogId, PeerNode, StoredMembership};
@@ -91,6 +92,8 @@ pub fn restore<R: Read>(backup: BackupReader<R>, plan: &RestorePlan) -> Result<R
     let new_cluster = NewCluster::derive(&origin, first_id, plan)?;
     let id = new_cluster.id_of(&plan.name)?;
     let store = Store::open(&plan.data_path)?;
+    // A repeated restore derives the same ids, so a record about the earlier one would count against this one.
+    rollback_file::remove(&plan.data_path)?;
     let voters = new_cluster.members.keys().copied().collect();
     let membership = Membership::new(vec![voters], new_cluster.members.clone());
     initialize_data_path(&store, &decoded.db, last, membership, id)?;
@@ -418,7 +421,10 @@ mod tests {
     #[test]
     fn a_restored_member_continues_after_the_backup_and_is_not_restored_again() {
         let (backup, dir) = (backup_with_removed_members(), tempfile::tempdir().unwrap());
+        let rollback = dir.path().join(own_files::ROLLBACK_FILE);
+        std::fs::write(&rollback, "").unwrap();
         restore_member(&backup, dir.path(), "m1").unwrap();
+        assert!(!rollback.exists());
         let error = restore_member(&backup, dir.path(), "n").unwrap_err();
         assert!(error.to_string().contains("is not empty"), "{error}");
 
