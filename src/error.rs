@@ -179,6 +179,8 @@ pub enum FailureKind {
     Refused,
     /// The token is missing, invalid, or does not allow it.
     AccessDenied,
+    /// The member accepts the request only from its own machine. Another member may accept it.
+    OwnMachineOnly,
     /// The disk or memory of a member is almost full.
     NoSpace,
     /// The outcome is unknown: the change may have been made.
@@ -194,6 +196,7 @@ impl FailureKind {
             FailureKind::Usage => 2,
             FailureKind::Other
             | FailureKind::AccessDenied
+            | FailureKind::OwnMachineOnly
             | FailureKind::NoSpace
             | FailureKind::RateLimited
             | FailureKind::OutcomeUnknown => 1,
@@ -227,6 +230,7 @@ impl FailureKind {
                 FailureKind::NotFound
             }
             (409, code::CHANGE_REFUSED) => FailureKind::Refused,
+            (403, code::OWN_MACHINE_ONLY) => FailureKind::OwnMachineOnly,
             (401 | 403, _) => FailureKind::AccessDenied,
             (429, _) => FailureKind::RateLimited,
             (_, code::DISK_FULL) => FailureKind::NoSpace,

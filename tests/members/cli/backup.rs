@@ -126,3 +126,18 @@ fn restores_form_one_new_cluster_unless_their_tokens_differ_and_overwrite_nothin
     assert_ne!(a["cluster_id"], copy["cluster_id"]);
     assert_ne!(a["cluster_id"], original["cluster_id"]);
 }
+
+#[test]
+fn a_backup_comes_from_the_next_endpoint_if_a_member_serves_only_its_own_machine() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
+    let args = ["backup", file.to_str().unwrap()];
+    let refusal = r#"{"message":"OWN_MACHINE_ONLY","reason":"use its own machine"}"#;
+    let remote = mock_http::serve(|_, target| match target {
+        "/ping" => (200, "OK".into()),
+        _ => (403, refusal.into()),
+    });
+    run_cli(&[remote], &args).expect_stderr(1, "use its own machine");
+    run_cli(&[remote, serve(|_, _| BACKUP)], &args).expect_code(0);
+    assert_eq!(fs::read(&file).unwrap(), BACKUP);
+}
