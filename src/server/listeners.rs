@@ -64,7 +64,7 @@ pub(super) fn check_peer_port_is_guarded(config: &Config, address: SocketAddr) -
     }
     Err(Error::Usage(format!(
         "any machine that reaches the peer port {} could take over the cluster: add --peer-allow with the addresses or \
-         networks of all members. A new cluster can use --cluster-secret-file or --peer-tls-cert instead",
+         networks of all members, and 127.0.0.1. A new cluster can use --cluster-secret-file or --peer-tls-cert instead",
         address.port()
     )))
 }

@@ -1,6 +1,6 @@
 //! Runs the part of a start that neither opens the data path nor binds a port, for a member and for `check-config`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,18 +78,26 @@ async fn check_peer_allow(config: &Config) {
     };
     let checks = members.iter().map(|(name, address)| async move {
         let mut found = lookup_host(address).await.into_iter().flatten();
-        // The others have the same list, so this member's own address counts too, unless /etc/hosts has made it loopback.
-        let is_refused =
-            |ip: IpAddr| !(allowed.contains(ip) || name == config.name() && ip.is_loopback());
-        if let Some(refused) = found.find(|found| is_refused(found.ip())) {
-            tracing::warn!(
-                "--peer-allow excludes {}, which is an address of the member {name} ({address}): add its network to the \
-                 list of every member",
-                refused.ip()
-            );
-        }
+        // The others have the same list, and a member also connects to its own address.
+        let Some(refused) = found.find(|found| !allowed.contains(source_of(found.ip()))) else {
+            return;
+        };
+        tracing::warn!(
+            "--peer-allow excludes {}, which is an address of the member {name} ({address}): add it to the list of every \
+             member",
+            source_of(refused.ip())
+        );
     });
     join_all(checks).await;
+}
+
+/// Where the connections of a member with this address probably come from. Debian gives a machine's own name the address
+/// 127.0.1.1, but connections to that address come from 127.0.0.1.
+fn source_of(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(ip) if ip.is_loopback() => Ipv4Addr::LOCALHOST.into(),
+        other => other,
+    }
 }
 
 /// Gives each listener the first of its addresses that no earlier listener has, as binding them would. Returns the

@@ -264,11 +264,12 @@ fn what_a_member_would_warn_of_is_a_warning() {
 fn an_allow_list_that_excludes_another_member_gets_a_warning() {
     let files = Files::new();
     for (allowed, expected) in [
-        ("127.0.0.0/8,::1", [false, false, false]),
-        ("127.0.0.3", [false, true, false]),
-        ("10.0.0.0/8", [false, true, true]),
+        ("192.0.2.0/24,127.0.0.1", [false, false, false]),
+        ("192.0.2.3,127.0.0.1", [false, true, false]),
+        ("192.0.2.0/24", [true, false, false]),
     ] {
-        let members = "a=127.0.0.1:4162,b=localhost:4262,c=127.0.0.3:4162";
+        // The machine's own name often stands for a loopback address. The command connects to none of these.
+        let members = "a=127.0.1.1:4162,b=192.0.2.2:4162,c=192.0.2.3:4162";
         let flags = format!("--name=a --initial-cluster={members} --peer-allow={allowed}");
         let output = files.check(&flags).expect_code(0);
         let is_named = |name| {
