@@ -206,8 +206,8 @@ impl Report {
     fn next_steps(&self) -> String {
         let names = self.data_paths.iter().map(|report| report.name.as_str());
         format!(
-            "{} is now the only member of a new cluster. Start it with its previous flags. Then announce each \
-             of the other members with\n  raftlookupd cluster add NAME HOST:PORT\nand start it with an empty \
+            "{} is now the only member of a new cluster. Start it with its previous flags. To add members, \
+             it needs --initial-cluster or --peer-address. Announce each of the other members with\n  raftlookupd cluster add NAME HOST:PORT\nand start it with an empty \
              data path.\n",
             names.collect::<Vec<_>>().join(", ")
         )
