@@ -23,6 +23,7 @@ pub(crate) mod tls;
 mod verifiers;
 mod x509;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
@@ -33,7 +34,8 @@ use crate::auth::{AccessRules, AuthFile, Scope};
 use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::text::toml_file::{decode, explain_wrapped_secret};
+use crate::text::toml_file::explain_wrapped_secret;
+use crate::text::user_file::decode;
 use reload::{Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
@@ -66,7 +68,7 @@ impl InterfaceSecurity {
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
             let secret = security.watch(files, metrics, |contents, _| {
-                parse_cluster_secret(first_file_text(contents)?)
+                parse_cluster_secret(&first_file_text(contents)?)
             })?;
             security.peers.secret = Some(secret);
         }
@@ -160,7 +162,7 @@ fn parse_cluster_secret(text: &str) -> ParseResult<ClusterSecret> {
 }
 
 fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseResult<AccessRules> {
-    let rules = AccessRules::parse(first_file_text(contents)?)?;
+    let rules = AccessRules::parse(&first_file_text(contents)?)?;
     let warning = "nsqds send no token, so they cannot read the channels of new topics, and can lose the \
                    first messages; add \"nsqd\" to anonymous in the auth file";
     let warning = (!rules.allows_anonymous(Scope::Nsqd)).then(|| warning.into());
@@ -170,7 +172,7 @@ fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseRes
     })
 }
 
-fn first_file_text(contents: &[Vec<u8>]) -> std::result::Result<&str, String> {
+fn first_file_text(contents: &[Vec<u8>]) -> std::result::Result<Cow<'_, str>, String> {
     decode(contents.first().map_or(&[], Vec::as_slice))
 }
 

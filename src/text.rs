@@ -1,7 +1,7 @@
 //! Parses and formats text.
 //!
 //! - `durations` and `json` follow Go's rules, as nsqlookupd does.
-//! - `user_file` reads the files that users write, and `toml_file` explains the errors in them.
+//! - `user_file` reads and decodes the files that users write, and `toml_file` explains the errors in them.
 //! - `suggestion` finds the word that a misspelled one resembles.
 //! - `typing_mistakes` finds quotes, tildes and templates that were left in a value.
 //! - `escape` makes untrusted text safe to display.

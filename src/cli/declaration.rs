@@ -10,7 +10,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::cli::names::parse_topic_or_channel;
 use crate::text::suggestion::closest_match;
-use crate::text::toml_file;
+use crate::text::{toml_file, user_file};
 
 /// The keys of a file.
 const KEYS: [&str; 2] = ["set", "topics"];
@@ -39,7 +39,7 @@ enum RawValue {
 impl Declaration {
     /// Parses a file, or returns its errors.
     pub(crate) fn parse(content: &[u8]) -> Result<Declaration, Vec<String>> {
-        let text = toml_file::decode(content).map_err(|message| vec![message])?;
+        let text = &*user_file::decode(content).map_err(|message| vec![message])?;
         let is_content = |line: &&str| !line.is_empty() && !line.starts_with(['#', '/']);
         let first_line = text.lines().map(str::trim).find(is_content);
         let item = if first_line.is_some_and(|line| line.starts_with('{')) {
@@ -69,7 +69,7 @@ fn explain_json_error(text: &str, error: &serde_json::Error) -> String {
             Some("JSON has no comments: remove the comment, or write the file in TOML".into())
         }
         Some(b'\'') => Some("JSON needs double quotes, \"".into()),
-        _ => toml_file::explain_code_fence(line).or_else(|| toml_file::explain_non_ascii(line)),
+        _ => toml_file::explain_code_fence(line).or_else(|| toml_file::explain_odd_character(line)),
     };
     match message {
         Some(message) => format!("line {}: {message}", error.line()),
@@ -313,6 +313,9 @@ mod tests {
         ] {
             let read = Declaration::parse(text.as_bytes()).unwrap();
             assert_eq!(read.set, "shop");
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+            assert_eq!(Declaration::parse(&utf16).as_ref(), Ok(&read));
             assert_eq!(
                 names(&read),
                 ["audit", "orders/a", "orders/b", "orders.eu/c"]
@@ -383,7 +386,7 @@ mod tests {
                 "[topics]\na = []\na.b = []",
                 &["line 3: a name with dots needs quotes"],
             ),
-            ("a\0", &["it is in UTF-16"]),
+            ("a\0", &["line 1: it has a NUL character"]),
         ] {
             let errors = Declaration::parse(text.as_bytes()).unwrap_err();
             assert_eq!(errors.len(), expected.len(), "{errors:?}");

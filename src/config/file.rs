@@ -9,8 +9,8 @@ use crate::config::flags::{canonical_setting, config_key, declared_flags, takes_
 use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
 use crate::text::suggestion::closest_match;
-use crate::text::toml_file::{decode, explain_error};
-use crate::text::user_file::Reader;
+use crate::text::toml_file::explain_error;
+use crate::text::user_file::{Reader, decode};
 
 /// The smallest `registration_retention` without a unit, other than 0: a day. A user who writes a smaller integer means
 /// days or seconds, and reading it as milliseconds would remove every idle name at startup.
@@ -25,7 +25,7 @@ pub(super) fn load(path: &Path, read: Reader) -> Result<SourceSettings> {
     let content = read(path).map_err(|error| unusable(error.to_string()))?;
     let text = decode(&content).map_err(unusable)?;
     let table = text.parse::<Table>();
-    from_table(&table.map_err(|error| unusable(explain_error(text, &error)))?)
+    from_table(&table.map_err(|error| unusable(explain_error(&text, &error)))?)
 }
 
 fn from_table(table: &Table) -> Result<SourceSettings> {

@@ -1,4 +1,4 @@
-//! Decodes TOML files as people and their editors write them, and explains syntax errors. PURE.
+//! Explains the syntax errors in TOML files. PURE.
 //!
 //! The parser's messages name what it expected, not what is wrong: for a word without quotes, it expects a number. So
 //! common mistakes are recognized from the line that the parser rejects. A wrong hint is worse than none, so the
@@ -6,21 +6,6 @@
 
 /// Longer values are not repeated in messages.
 const MAX_SHOWN_VALUE_BYTES: usize = 60;
-
-/// Decodes a file.
-pub(crate) fn decode(content: &[u8]) -> Result<&str, String> {
-    // Without a byte order mark, UTF-16 is recognizable by the zero byte in each ASCII character.
-    let is_utf16 = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
-        || content.iter().take(4).any(|byte| *byte == 0);
-    if is_utf16 {
-        return Err("it is in UTF-16, as PowerShell writes it: save it as UTF-8".into());
-    }
-    let content = content.strip_prefix(b"\xef\xbb\xbf").unwrap_or(content);
-    str::from_utf8(content).map_err(|error| {
-        let line = line_number_at(content, error.valid_up_to());
-        format!("line {line}: it is not in UTF-8: save it as UTF-8")
-    })
-}
 
 /// Explains a line that the parser has rejected, if it is a code fence.
 pub(crate) fn explain_code_fence(line: &str) -> Option<String> {
@@ -60,7 +45,7 @@ pub(crate) fn explain_without_quoting(text: &str, position: usize) -> Option<Str
     let line_start = before.rfind('\n').map_or(0, |end| end + 1);
     let line = text.get(line_start..)?.lines().next().unwrap_or_default();
     explain_code_fence(line)
-        .or_else(|| explain_non_ascii(line))
+        .or_else(|| explain_odd_character(line))
         .or_else(|| match find_unclosed_list(before) {
             Some(list_start) => explain_list_error(text, list_start, line_start, position),
             None => explain_other_format(line),
@@ -175,16 +160,17 @@ fn explain_list_error(
     is_word.then(|| "each string in a list must be in quotes".into())
 }
 
-/// Names the first non-ASCII character outside of quotes and comments. Such characters look right, and come from text
-/// that was copied from a web page or a word processor.
-pub(crate) fn explain_non_ascii(line: &str) -> Option<String> {
-    let (_, non_ascii) = unquoted_chars(line).find(|(_, c)| !c.is_ascii())?;
-    Some(explain_character(non_ascii))
+/// Names the first character outside of quotes and comments that is NUL or not ASCII. Such text looks right in an
+/// editor, and was mostly copied from a web page or a word processor.
+pub(crate) fn explain_odd_character(line: &str) -> Option<String> {
+    let (_, odd) = unquoted_chars(line).find(|(_, c)| !c.is_ascii() || *c == '\0')?;
+    Some(explain_character(odd))
 }
 
 fn explain_character(c: char) -> String {
     let code = u32::from(c);
     match c {
+        '\0' => "it has a NUL character, as text in UTF-16 does: save the file as UTF-8".into(),
         '\u{a0}' => "it has a no-break space (U+00A0): write a normal space".into(),
         '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => {
             format!("it has a curly quote, {c}: write a straight one, \"")
@@ -268,26 +254,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_utf8_is_decoded() {
-        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let marked: Vec<u8> = utf16("\u{feff}a = 1");
-        let unmarked: Vec<u8> = utf16("a = 1");
-        for (content, expected) in [
-            (&b"a = 1"[..], Ok("a = 1")),
-            (b"\xef\xbb\xbfa = 1", Ok("a = 1")),
-            (b"", Ok("")),
-            (&marked, Err("UTF-16")),
-            (&unmarked, Err("UTF-16")),
-            (b"a = 1\nb = 'caf\xe9'", Err("line 2: it is not in UTF-8")),
-        ] {
-            match (decode(content), expected) {
-                (Err(message), Err(expected)) => assert!(message.contains(expected), "{message}"),
-                (found, expected) => assert_eq!(found, expected.map_err(String::from)),
-            }
-        }
-    }
-
-    #[test]
     fn common_mistakes_are_explained() {
         let fence = "it is a Markdown code fence, which was copied with the text: remove this line, and the other fence";
         for (text, expected) in [
@@ -318,6 +284,10 @@ mod tests {
             (
                 "name =",
                 "line 1, name: it has no value: write one after the =, or remove the line",
+            ),
+            (
+                "a = 1\nb\0 \0=\0 \x002\0",
+                "line 2: it has a NUL character, as text in UTF-16 does: save the file as UTF-8",
             ),
             ("; a comment", "line 1: a comment begins with #"),
             ("name 'a'", "line 1: a line must have the form KEY = VALUE"),

@@ -3,6 +3,7 @@
 //! A file above its limit is refused as a whole. Using only its beginning could change its meaning, and a wrong path,
 //! such as that of a log or a device, could exhaust the memory.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -79,6 +80,21 @@ pub(crate) fn read_up_to(input: impl Read, max_mib: u64) -> io::Result<Vec<u8>> 
     Ok(content)
 }
 
+/// Turns the content of a file into text. It is UTF-8, unless a byte order mark says that it is UTF-16, which Windows
+/// PowerShell writes. The mark is not part of the text, and so not of a cluster secret.
+pub(crate) fn decode(content: &[u8]) -> Result<Cow<'_, str>, String> {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(content);
+    if is_malformed {
+        let before = text.split(char::REPLACEMENT_CHARACTER).next();
+        let line = before.unwrap_or_default().split('\n').count();
+        let name = encoding.name();
+        return Err(format!(
+            "line {line}: it is not valid {name}: save the file as UTF-8"
+        ));
+    }
+    Ok(text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,6 +105,40 @@ mod tests {
         assert_eq!(read_up_to(input(2 * MIB), 2).unwrap().len() as u64, 2 * MIB);
         let error = read_up_to(input(2 * MIB + 1), 2).unwrap_err();
         assert_eq!(error.to_string(), "it is larger than the limit of 2 MiB");
+    }
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding() {
+        let text = "a = 'é😀'\r\n";
+        let marked = format!("\u{feff}{text}");
+        let utf16 = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect();
+        for content in [
+            Vec::from(text),
+            Vec::from(marked.as_str()),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
+        ] {
+            assert_eq!(decode(&content).unwrap(), text);
+        }
+        // A second mark is part of a cluster secret, whose key must not change.
+        assert_eq!(
+            decode(format!("\u{feff}{marked}").as_bytes()).unwrap(),
+            marked
+        );
+    }
+
+    #[test]
+    fn undecodable_bytes_are_refused_with_their_line() {
+        for (content, expected) in [
+            (
+                &b"a = 1\nb = 'caf\xe9'"[..],
+                "line 2: it is not valid UTF-8",
+            ),
+            (b"\xff\xfea\0\n\0b", "line 2: it is not valid UTF-16LE"),
+        ] {
+            let error = decode(content).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
     }
 
     #[test]

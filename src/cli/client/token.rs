@@ -99,13 +99,12 @@ fn is_https_configured() -> bool {
 }
 
 fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
-    let token = user_file::read(file).map_err(|error| {
-        CliError::other(format!(
-            "cannot read the token from {}: {error}",
-            file.display()
-        ))
-    })?;
-    let text = String::from_utf8_lossy(&token);
+    let read_error = |reason: String| {
+        let file = file.display();
+        CliError::other(format!("cannot read the token from {file}: {reason}"))
+    };
+    let content = user_file::read(file).map_err(|error| read_error(error.to_string()))?;
+    let text = user_file::decode(&content).map_err(read_error)?;
     bearer_header(&text).ok_or_else(|| invalid_token(file.display(), &text))
 }
 
@@ -118,7 +117,7 @@ fn invalid_token(source: impl std::fmt::Display, text: &str) -> CliError {
 }
 
 fn bearer_header(token: &str) -> Option<HeaderValue> {
-    // Some editors begin a file with a byte order mark.
+    // A variable that was filled from a file has the byte order mark of that file.
     let token = token.trim_start_matches('\u{feff}').trim();
     if token.is_empty() || token.contains(char::is_whitespace) {
         return None;

@@ -9,7 +9,7 @@ use crate::cli::commands::init::file;
 use crate::cli::commands::init::members::Member;
 use crate::error::{CliError, FailureKind};
 use crate::text::typing_mistakes::find_typing_mistake;
-use crate::text::{toml_file, user_file};
+use crate::text::user_file;
 
 /// The directory with the CA, and with a subdirectory for each member.
 pub(super) struct ClusterDirectory {
@@ -130,7 +130,7 @@ impl ClusterDirectory {
     pub(super) fn read(&self, name: impl AsRef<Path>) -> Result<String, CliError> {
         let path = self.path(name);
         let content = user_file::read(&path).map_err(|error| read_error(&path, error))?;
-        let text = toml_file::decode(&content).map_err(|reason| read_error(&path, reason))?;
+        let text = user_file::decode(&content).map_err(|reason| read_error(&path, reason))?;
         Ok(text.into())
     }
 
