@@ -37,7 +37,7 @@ impl TrustedCa {
     /// Whether this CA has signed the first certificate of a file, which may have expired.
     pub(crate) fn has_signed(&self, certificate_file: &str) -> bool {
         let verify = || {
-            let (certificates, _) = parse_certificates(certificate_file.as_bytes()).ok()?;
+            let certificates = parse_certificates(certificate_file.as_bytes()).ok()?;
             let certificate = certificates.first()?;
             EndEntityCert::try_from(certificate)
                 .ok()?

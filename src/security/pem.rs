@@ -1,18 +1,21 @@
 //! Parses certificates and keys from PEM files. Errors never quote a file, which may contain a private key. PURE.
 //!
 //! The parser of rustls skips, without a word, whatever does not begin a line exactly as it expects. But people join
-//! files that lack a final line break, indent them in YAML, and export them in OpenSSL's `TRUSTED CERTIFICATE` format. So
-//! this module finds the blocks itself, and reports each certificate that it cannot use.
+//! files that lack a final line break, and indent them in YAML. So the `pem` crate parses the blocks. A member refuses
+//! a file if it cannot use every certificate in it, because the operator would take all of them to be in use.
 
 use std::sync::Arc;
 
+use pem::Pem;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::security::describe::describe_own_error;
+
+const BEGIN_MARKER: &str = "-----BEGIN ";
+const END_MARKER: &str = "-----END ";
 
 /// The certificates of a file. It is never empty.
 pub(super) type Certificates = Vec<CertificateDer<'static>>;
@@ -22,8 +25,6 @@ pub(super) struct Identity {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) intermediates: Vec<CertificateDer<'static>>,
     pub(super) resolver: Arc<SingleCertAndKey>,
-    /// Why blocks of the certificate file were skipped.
-    pub(super) skipped: Vec<String>,
 }
 
 impl Identity {
@@ -33,10 +34,12 @@ impl Identity {
         key_file: &[u8],
         provider: &CryptoProvider,
     ) -> Result<Identity, String> {
-        let (mut chain, skipped) = parse_certificates(certificate_file)?;
-        let mut keys = split_blocks(key_file)
+        let mut chain = parse_certificates(certificate_file)
+            .map_err(|reason| format!("the certificate file: {reason}"))?;
+        let mut keys = parse_blocks(key_file)
             .into_iter()
-            .filter_map(|block| block.decode::<PrivateKeyDer>());
+            .flatten()
+            .filter_map(to_key);
         let key = keys.next().ok_or(
             "the key file: it has no private key: it must be a PEM file, without a password",
         )?;
@@ -45,17 +48,13 @@ impl Identity {
              Ed25519, or RSA with 2048 to 4096 bits"
         })?;
         let certified = CertifiedKey::new(chain.clone(), key);
-        // The certificate that belongs to the key may be among the skipped ones.
-        certified.keys_match().map_err(|error| {
-            [&[describe_own_error(&error)], &skipped[..]]
-                .concat()
-                .join("; ")
-        })?;
+        certified
+            .keys_match()
+            .map_err(|error| describe_own_error(&error))?;
         Ok(Identity {
             certificate: chain.remove(0),
             intermediates: chain,
             resolver: Arc::new(certified.into()),
-            skipped,
         })
     }
 }
@@ -65,20 +64,16 @@ pub(super) struct Authorities {
     pub(super) certificates: Certificates,
     /// The same CAs, in the same order.
     pub(super) roots: Arc<RootCertStore>,
-    /// Why blocks of the file were skipped.
-    pub(super) skipped: Vec<String>,
 }
 
 impl Authorities {
     /// Parses a CA file.
     pub(super) fn parse(file: &[u8]) -> Result<Authorities, String> {
         let mut roots = RootCertStore::empty();
-        let add = |certificate: &CertificateDer<'static>| roots.add(certificate.clone());
-        let (certificates, skipped) = parse_checked(file, add).map_err(ca_file_error)?;
+        let certificates = require_all(add_cas(file, &mut roots)).map_err(ca_file_error)?;
         Ok(Authorities {
             certificates,
             roots: Arc::new(roots),
-            skipped: skipped.into_iter().map(ca_file_error).collect(),
         })
     }
 }
@@ -98,18 +93,26 @@ impl TrustedCas {
         }
     }
 
+    /// Skips the blocks that cannot be used, because the system's list may have some, which the user cannot remove.
     pub(super) fn parse(file: &[u8]) -> Result<TrustedCas, String> {
-        let (certificates, _) = parse_certificates(file).map_err(ca_file_error)?;
         let mut roots = RootCertStore::empty();
-        // The system's list may have old certificates that cannot be parsed.
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        if roots.is_empty() {
-            return Err(ca_file_error("it has no valid certificate".into()));
+        let mut blocks = add_cas(file, &mut roots);
+        if !roots.is_empty() {
+            blocks.retain(Result::is_ok);
         }
         Ok(TrustedCas {
             roots,
-            certificates,
+            certificates: require_all(blocks).map_err(ca_file_error)?,
         })
+    }
+
+    /// Describes the blocks that [`TrustedCas::parse`] skips.
+    pub(super) fn skipped_blocks(file: &[u8]) -> Vec<String> {
+        let mut roots = RootCertStore::empty();
+        let blocks = add_cas(file, &mut roots);
+        // Without any CA, the file is refused as a whole.
+        let skipped = blocks.into_iter().filter(|_| !roots.is_empty());
+        skipped.filter_map(Result::err).map(ca_file_error).collect()
     }
 }
 
@@ -117,100 +120,91 @@ fn ca_file_error(reason: String) -> String {
     format!("the CA file: {reason}")
 }
 
-/// Returns the certificates of a file, and the reason for each block that was skipped although it is meant to be one.
-pub(super) fn parse_certificates(file: &[u8]) -> Result<(Certificates, Vec<String>), String> {
-    parse_checked(file, |_| Ok(()))
+/// Returns the certificates of a file, or the first reason why one cannot be used.
+pub(super) fn parse_certificates(file: &[u8]) -> Result<Certificates, String> {
+    require_all(certificate_blocks(file, |_| Ok(())))
 }
 
-fn parse_checked(
+/// A certificate, or why its block cannot be used.
+type CertificateBlock = Result<CertificateDer<'static>, String>;
+
+fn require_all(blocks: Vec<CertificateBlock>) -> Result<Certificates, String> {
+    if blocks.is_empty() {
+        return Err(
+            "it has no certificate: it must be a PEM file in UTF-8, with a CERTIFICATE block"
+                .into(),
+        );
+    }
+    blocks.into_iter().collect()
+}
+
+fn add_cas(file: &[u8], roots: &mut RootCertStore) -> Vec<CertificateBlock> {
+    certificate_blocks(file, |certificate| roots.add(certificate.clone()))
+}
+
+fn certificate_blocks(
     file: &[u8],
     mut check: impl FnMut(&CertificateDer<'static>) -> Result<(), rustls::Error>,
-) -> Result<(Certificates, Vec<String>), String> {
-    let (mut certificates, mut skipped) = (Vec::new(), Vec::new());
-    let blocks = (1..).zip(split_blocks(file));
-    for (number, block) in blocks.filter(|(_, block)| block.may_hold_certificate()) {
-        let checked = block.to_certificate().and_then(|certificate| {
-            check(&certificate).map_err(|error| describe_own_error(&error))?;
-            Ok(certificate)
-        });
-        match checked {
-            Ok(certificate) => certificates.push(certificate),
-            Err(reason) => skipped.push(format!("block {number} cannot be used: {reason}")),
-        }
-    }
-    if certificates.is_empty() {
-        return Err(skipped.into_iter().next().unwrap_or_else(|| {
-            "it has no certificate: it must be a PEM file in UTF-8, with a CERTIFICATE block".into()
-        }));
-    }
-    Ok((certificates, skipped))
-}
-
-/// One block of a PEM file.
-struct Block {
-    /// The words after `BEGIN`, or after `END` if the beginning is missing.
-    label: String,
-    /// The base64 text; `None` if the block lacks its beginning or its end.
-    body: Option<String>,
-}
-
-/// Finds the blocks of a file, wherever its lines are broken.
-fn split_blocks(file: &[u8]) -> Vec<Block> {
-    // Concatenated files have a byte order mark at each beginning.
-    let text = String::from_utf8_lossy(file).replace('\u{feff}', "");
-    // A block that is commented out must not be trusted.
-    let is_comment = |line: &&str| line.trim_start().starts_with(['#', ';']);
-    let lines = text.split(['\n', '\r']).filter(|line| !is_comment(line));
-    let text = lines.collect::<Vec<_>>().join("\n");
-    let mut blocks: Vec<Block> = Vec::new();
-    let (mut is_open, mut previous) = (false, "");
-    for part in text.split("-----") {
-        let block = |label: &str| Block {
-            label: label.into(),
-            body: None,
-        };
-        if let Some(label) = part.strip_prefix("BEGIN ") {
-            blocks.push(block(label));
-            is_open = true;
-        } else if let Some(label) = part.strip_prefix("END ") {
-            match blocks.last_mut() {
-                Some(last) if is_open && last.label == label => {
-                    last.body = Some(previous.split_whitespace().collect());
-                }
-                _ => blocks.push(block(label)),
+) -> Vec<CertificateBlock> {
+    let mut certificates = Vec::new();
+    for (number, block) in (1..).zip(parse_blocks(file)) {
+        let certificate = match block.as_ref().map(|block| (block.tag(), block.contents())) {
+            Some(("CERTIFICATE", der)) => {
+                let certificate = CertificateDer::from(der.to_vec());
+                let checked = check(&certificate).map_err(|error| describe_own_error(&error));
+                checked.map(|()| certificate)
             }
-            is_open = false;
+            Some((format @ ("TRUSTED CERTIFICATE" | "X509 CERTIFICATE"), _)) => Err(format!(
+                "it has the format {format}: convert it with `openssl x509`"
+            )),
+            Some(("PKCS7", _)) => {
+                Err("it has the format PKCS7: convert it with `openssl pkcs7 -print_certs`".into())
+            }
+            // Keys, parameters, requests and revocation lists often share a file with certificates.
+            Some(_) => continue,
+            None => Err(
+                "it is not valid PEM: check its line breaks, and its BEGIN and END lines".into(),
+            ),
+        };
+        certificates
+            .push(certificate.map_err(|reason| format!("block {number} cannot be used: {reason}")));
+    }
+    certificates
+}
+
+fn to_key(block: Pem) -> Option<PrivateKeyDer<'static>> {
+    let der = block.contents().to_vec();
+    match block.tag() {
+        "PRIVATE KEY" => Some(PrivateKeyDer::Pkcs8(der.into())),
+        "RSA PRIVATE KEY" => Some(PrivateKeyDer::Pkcs1(der.into())),
+        "EC PRIVATE KEY" => Some(PrivateKeyDer::Sec1(der.into())),
+        _ => None,
+    }
+}
+
+/// Returns the blocks of a file, with `None` for each one that is damaged.
+fn parse_blocks(file: &[u8]) -> Vec<Option<Pem>> {
+    // The text between blocks may be in any encoding.
+    let text = String::from_utf8_lossy(file);
+    // The parser would accept a block whose first line is commented out, which must not be trusted. Concatenated files
+    // have a byte order mark at each beginning.
+    let lines = text
+        .split(['\n', '\r'])
+        .map(|line| line.trim_start_matches('\u{feff}').trim())
+        .filter(|line| !line.starts_with(['#', ';']))
+        // The parser takes all that precedes an empty line for headers.
+        .filter(|line| !line.is_empty());
+    let text = Vec::from_iter(lines).join("\n");
+    // `pem::parse_many` would drop a truncated last block, and all blocks if one is damaged.
+    let mut blocks = Vec::new();
+    for (index, part) in text.split(BEGIN_MARKER).enumerate() {
+        let has_beginning = index > 0;
+        if has_beginning {
+            blocks.push(pem::parse(format!("{BEGIN_MARKER}{part}")).ok());
         }
-        previous = part;
+        // Each further end belongs to a block that has lost its beginning.
+        let ends = part.matches(END_MARKER).skip(has_beginning.into());
+        blocks.extend(ends.map(|_| None));
     }
     blocks
-}
-
-impl Block {
-    /// Keys, parameters and revocation lists often share a file with certificates.
-    fn may_hold_certificate(&self) -> bool {
-        self.label.contains("CERTIFICATE") || self.label == "PKCS7"
-    }
-
-    fn to_certificate(&self) -> Result<CertificateDer<'static>, String> {
-        let reason = match self.label.as_str() {
-            "TRUSTED CERTIFICATE" | "X509 CERTIFICATE" => &format!(
-                "it has the format {}: convert it with `openssl x509`",
-                self.label
-            ),
-            "PKCS7" => "it has the format PKCS7: convert it with `openssl pkcs7 -print_certs`",
-            "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => {
-                "it is only a request for a certificate"
-            }
-            _ => "it is not valid PEM: check its line breaks, and its BEGIN and END lines",
-        };
-        self.decode().ok_or_else(|| reason.into())
-    }
-
-    /// `None` if the block is damaged, or of another kind.
-    fn decode<T: PemObject>(&self) -> Option<T> {
-        let (label, body) = (&self.label, self.body.as_ref()?);
-        let text = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
-        T::from_pem_slice(text.as_bytes()).ok()
-    }
 }

@@ -5,8 +5,7 @@
 //!
 //! | defect | at the start | at a reload |
 //! |---|---|---|
-//! | the files cannot be parsed, or the key does not match | error | error |
-//! | a block is skipped, but others can be used | warning | error, unless it was skipped before |
+//! | a block of the files cannot be parsed, or the key does not match | error | error |
 //! | peers: issued by another CA, or not valid for clients | error | error |
 //! | expired, or not valid yet | warning | error |
 //! | peers: not valid for servers | warning | error |
@@ -43,7 +42,6 @@ pub(super) struct PeerTlsConfig {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
     certificate: CertificateDer<'static>,
-    skipped_blocks: Vec<String>,
 }
 
 /// Builds the configurations for connections between members, from a certificate, its key, and the CAs that issue the
@@ -61,8 +59,6 @@ pub(super) fn peer_config(
     let provider = crypto_provider();
     let identity = Identity::parse(certificate_file, key_file, &provider)?;
     let authorities = Authorities::parse(ca_file)?;
-    let before = previous.map(|previous| &previous.skipped_blocks);
-    let skipped_blocks = check_skipped(&identity, Some(&authorities), before)?;
     let client_verifier = client_verifier(&authorities)?;
     let server_verifier =
         WebPkiServerVerifier::builder_with_provider(authorities.roots.clone(), provider.clone())
@@ -81,8 +77,7 @@ pub(super) fn peer_config(
             Error::InvalidCertificate(E::ExpiredContext { .. } | E::NotValidYetContext { .. })
         )
     {
-        // The issuer may be among the skipped blocks.
-        return Err(join_problems(Some(refusal(&error)), &skipped_blocks).unwrap_or_default());
+        return Err(refusal(&error));
     }
     let placeholder = ServerName::from(Ipv4Addr::UNSPECIFIED);
     let defect = server_verifier
@@ -99,8 +94,7 @@ pub(super) fn peer_config(
         (lacks_host && !was_for_host)
             || (previous.certificate == *own && check_validity(own, now).is_err())
     });
-    let defect = warn_or_refuse(defect.as_ref().map(refusal), is_tolerated)?;
-    let warning = join_problems(defect, &skipped_blocks);
+    let warning = warn_or_refuse(defect.as_ref().map(refusal), is_tolerated)?;
 
     let mut client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
@@ -112,7 +106,6 @@ pub(super) fn peer_config(
         client: Arc::new(client),
         server: build_server(&identity, Some(client_verifier), &[&TLS13])?,
         certificate: own.clone(),
-        skipped_blocks,
     };
     let expiries = Expiries::find(&identity, Some(&authorities), &provider, now);
     Ok(Loaded {
@@ -136,7 +129,6 @@ pub(super) struct ServerTlsConfig {
     /// For clients on this machine: see [`LocalClientVerifier`].
     pub(super) local: Arc<ServerConfig>,
     certificate: CertificateDer<'static>,
-    skipped_blocks: Vec<String>,
 }
 
 /// Builds the configurations for clients, from a certificate and its key. With a third file, clients need a certificate
@@ -155,8 +147,6 @@ pub(super) fn server_config(
         .first()
         .map(|file| Authorities::parse(file))
         .transpose()?;
-    let before = previous.map(|previous| &previous.skipped_blocks);
-    let skipped_blocks = check_skipped(&identity, authorities.as_ref(), before)?;
     // Which names the clients dial, and which CAs they trust, is unknown.
     let defect = check_validity(&identity.certificate, now).err();
     let defect = defect.map(|error| {
@@ -165,7 +155,7 @@ pub(super) fn server_config(
     });
     // An unchanged certificate must not hold back a new CA file.
     let is_tolerated = previous.is_none_or(|previous| previous.certificate == identity.certificate);
-    let warning = join_problems(warn_or_refuse(defect, is_tolerated)?, &skipped_blocks);
+    let warning = warn_or_refuse(defect, is_tolerated)?;
 
     let remote = authorities.as_ref().map(client_verifier).transpose()?;
     let local = remote.clone().map(|others| -> Arc<dyn ClientCertVerifier> {
@@ -176,7 +166,6 @@ pub(super) fn server_config(
         remote: build_server(&identity, remote, DEFAULT_VERSIONS)?,
         local: build_server(&identity, local, DEFAULT_VERSIONS)?,
         certificate: identity.certificate.clone(),
-        skipped_blocks,
     };
     let expiries = Expiries::find(&identity, authorities.as_ref(), &provider, now);
     Ok(Loaded {
@@ -184,32 +173,6 @@ pub(super) fn server_config(
         expiries: by_file_index(expiries),
         warning,
     })
-}
-
-/// Returns why blocks of the files were skipped. A reload fails if there are more of them than `before`: the operator
-/// has just added one, and would take a successful reload to mean that it is in use.
-fn check_skipped(
-    identity: &Identity,
-    authorities: Option<&Authorities>,
-    before: Option<&Vec<String>>,
-) -> Result<Vec<String>, String> {
-    let own = identity
-        .skipped
-        .iter()
-        .map(|reason| format!("the certificate file: {reason}"));
-    let of_cas = authorities
-        .into_iter()
-        .flat_map(|authorities| authorities.skipped.clone());
-    let skipped: Vec<String> = own.chain(of_cas).collect();
-    if before.is_some_and(|before| skipped.len() > before.len()) {
-        return Err(skipped.join("; "));
-    }
-    Ok(skipped)
-}
-
-fn join_problems(defect: Option<String>, skipped_blocks: &[String]) -> Option<String> {
-    let problems = [defect.as_slice(), skipped_blocks].concat();
-    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 fn warn_or_refuse(defect: Option<String>, is_tolerated: bool) -> Result<Option<String>, String> {
@@ -307,7 +270,7 @@ pub(super) fn repair_client_config(
 
 /// Describes the blocks of a CA file that [`cli_client_config`] skips.
 pub(crate) fn skipped_ca_blocks(ca_file: &[u8]) -> Vec<String> {
-    Authorities::parse(ca_file).map_or(Vec::new(), |authorities| authorities.skipped)
+    TrustedCas::skipped_blocks(ca_file)
 }
 
 /// Builds the configuration of a probe of the member on this machine, whose certificate is not verified.

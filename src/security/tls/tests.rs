@@ -245,7 +245,6 @@ fn blocks_are_found_wherever_the_lines_are_broken() {
     let (first, second) = (ca(2200).pem(), ca(2200).pem());
     let count = |text: String| {
         let parsed = Authorities::parse(text.as_bytes()).unwrap();
-        assert_eq!(parsed.skipped, [""; 0], "{text}");
         parsed.certificates.len()
     };
     for change in [
@@ -253,6 +252,8 @@ fn blocks_are_found_wherever_the_lines_are_broken() {
         |pem: &str| pem.replace('\n', "\r\n"),
         |pem: &str| pem.replace('\n', "\n    "),
         |pem: &str| pem.replace('\n', " "),
+        |pem: &str| pem.replace('\n', "\n\n"),
+        |pem: &str| format!("\n# Főtanúsítvány\n=====\n{pem}"),
         |pem: &str| format!("subject=CN = CA\n{pem}"),
     ] {
         assert_eq!(count(change(&first) + &change(&second)), 2);
@@ -267,7 +268,7 @@ fn blocks_are_found_wherever_the_lines_are_broken() {
 }
 
 #[test]
-fn an_unusable_block_is_named_at_the_start_and_refused_when_it_is_added() {
+fn an_unusable_block_is_refused_by_a_member_and_skipped_by_a_client() {
     let (old, new) = (ca(2200), ca(2200).pem());
     let good = files(issue(Some(&old), GOOD), &[&old]);
     let running = load_peer(&good, None).unwrap().value;
@@ -277,6 +278,8 @@ fn an_unusable_block_is_named_at_the_start_and_refused_when_it_is_added() {
             "it has the format TRUSTED CERTIFICATE",
         ),
         (new.replace("-----BEGIN", "BEGIN"), "it is not valid PEM"),
+        (format!("#{new}"), "it is not valid PEM"),
+        (format!("\u{feff} ; {new}"), "it is not valid PEM"),
         (new[..100].to_string(), "it is not valid PEM"),
         (new.replacen("MII", "AAA", 1), "the certificate is damaged"),
     ] {
@@ -284,11 +287,9 @@ fn an_unusable_block_is_named_at_the_start_and_refused_when_it_is_added() {
         let mut changed = good.clone();
         changed[2].extend(block.bytes());
         assert_says(load_peer(&changed, Some(&running)).err(), &expected);
-        let started = load_peer(&changed, None).unwrap();
-        assert_says(started.warning, &expected);
-        // The block must not hold back the renewal of the certificate.
-        (changed[0], changed[1]) = issue(Some(&old), GOOD);
-        assert!(load_peer(&changed, Some(&started.value)).is_ok());
+        assert_says(load_peer(&changed, None).err(), &expected);
+        assert_says(skipped_ca_blocks(&changed[2]).pop(), &expected);
+        assert_eq!(TrustedCas::parse(&changed[2]).unwrap().roots.len(), 1);
     }
 }
 
