@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use byte_unit::Byte;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, Parser};
 use raftlookupd_raft::Networks;
@@ -16,9 +17,7 @@ use crate::config::nsqd_ack::NsqdAck;
 use crate::error::{Error, Result};
 use crate::logging::{LogFormat, LogLevel};
 use crate::net::address::check_host_port;
-use crate::text::durations::{
-    multiply_decimal, parse_duration, parse_duration_with_days, parse_range,
-};
+use crate::text::durations::{parse_duration, parse_duration_with_days, parse_range};
 
 /// The help heading of nsqlookupd's flags.
 pub(super) const NSQLOOKUPD_HEADING: &str = "nsqlookupd";
@@ -339,23 +338,13 @@ fn parse_count(text: &str) -> std::result::Result<u64, String> {
 }
 
 fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match text[number.len()..].to_ascii_lowercase().as_str() {
-        "" | "b" => Some(1),
-        "kb" => Some(1_000),
-        "mb" => Some(1_000_000),
-        "gb" => Some(1_000_000_000),
-        "tb" => Some(1_000_000_000_000),
-        "kib" | "ki" => Some(1 << 10),
-        "mib" | "mi" => Some(1 << 20),
-        "gib" | "gi" => Some(1 << 30),
-        "tib" | "ti" => Some(1 << 40),
-        // A unit such as `M` is ambiguous: it is decimal in some programs and binary in others.
-        _ => None,
-    };
-    let bytes = unit
-        .and_then(|unit| multiply_decimal(number.trim_end(), unit))
-        .and_then(|bytes| u64::try_from(bytes).ok());
+    // A unit such as `M` is ambiguous: it is decimal in some programs and binary in others. Bits are refused as well.
+    let is_unambiguous = text.ends_with(|c| matches!(c, '0'..='9' | 'b' | 'B' | 'i' | 'I'));
+    let ignore_case = true;
+    let size = Byte::parse_str(text, ignore_case).ok();
+    let bytes = size
+        .filter(|_| is_unambiguous)
+        .and_then(Byte::as_u64_checked);
     bytes.ok_or_else(|| "must be a number of bytes, like 67108864, 64MB or 64MiB".into())
 }
 
@@ -442,7 +431,9 @@ mod tests {
             ("64Mi", Some(64 << 20)),
             ("64 MB", Some(64_000_000)),
             ("1.5gb", Some(1_500_000_000)),
+            ("18446744073709551615", Some(u64::MAX)),
             ("64M", None),
+            ("64Mbit", None),
             ("MB", None),
             ("-1", None),
             ("1e3", None),
@@ -450,6 +441,29 @@ mod tests {
             ("99999999999TB", None),
         ] {
             assert_eq!(parse_bytes(text).ok(), bytes, "{text}");
+        }
+    }
+
+    #[test]
+    fn each_unit_means_bytes_in_either_case() {
+        for (units, factor) in [
+            (&["", "B"][..], 1),
+            (&["KB", "kB", "Kb"], 1_000),
+            (&["MB", "Mb"], 1_000_000),
+            (&["GB", "Gb"], 1_000_000_000),
+            (&["TB", "Tb"], 1_000_000_000_000),
+            (&["KiB", "Ki"], 1 << 10),
+            (&["MiB", "Mi"], 1 << 20),
+            (&["GiB", "Gi"], 1 << 30),
+            (&["TiB", "Ti"], 1 << 40),
+        ] {
+            for unit in units {
+                for text in [format!("64{unit}"), format!("64 {unit}")] {
+                    for text in [text.to_lowercase(), text.to_uppercase(), text] {
+                        assert_eq!(parse_bytes(text.trim()), Ok(64 * factor), "{text}");
+                    }
+                }
+            }
         }
     }
 

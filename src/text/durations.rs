@@ -116,7 +116,7 @@ fn unit_nanos(unit: &str) -> Option<u128> {
 }
 
 /// Multiplies a decimal number by a unit. `1.5`, `1.` and `.5` are valid, `.` is not.
-pub(crate) fn multiply_decimal(number: &str, unit: u128) -> Option<u128> {
+fn multiply_decimal(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
