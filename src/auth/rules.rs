@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq;
 
@@ -180,19 +181,13 @@ pub(crate) fn sha256(data: impl AsRef<[u8]>) -> [u8; 32] {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER_PERMISSIVE.encode(bytes)
 }
 
 pub(super) fn parse_hash(text: &str) -> Option<[u8; 32]> {
     let digits = text.strip_prefix(HASH_PREFIX)?;
-    if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut hash = [0; 32];
-    for (number, byte) in hash.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(digits.get(2 * number..2 * number + 2)?, 16).ok()?;
-    }
-    Some(hash)
+    let hash = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
+    hash.try_into().ok()
 }
 
 fn grants_scope(scopes: &BTreeSet<Scope>, scope: Scope) -> bool {
