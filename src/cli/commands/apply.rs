@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftlookupd_raft::storage::registry::values::RegistrationKey;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::api::PinnedName;
@@ -17,14 +18,17 @@ use crate::cli::client::{ClientArgs, ClusterClient};
 use crate::cli::declaration::Declaration;
 use crate::cli::fleet::comparison::group_names;
 use crate::cli::fleet::{OnNsqdsArgs, hints};
-use crate::cli::output::{print_note, print_result};
+use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::user_file::read_up_to;
 
-/// The size limit of a file. It has room for about a million names, and parsing takes up to thirty times as much
-/// memory.
+/// The size limit of a file, which bounds the memory that parsing takes.
 const MAX_FILE_MIB: u64 = 16;
+
+/// The limit of the names in a file, which bounds the memory that comparing and printing take. With short names, the
+/// size limit alone would admit three times as many.
+const MAX_NAMES: usize = 1_000_000;
 
 /// Declares the topics and channels of a file, so that they exist before their first message
 ///
@@ -43,6 +47,7 @@ The file, in TOML or JSON, names a set of topics, and lists the channels of each
   [topics]
   orders = [\"billing\", \"shipping\"]
   audit = []
+A file can have up to 16 MiB and 1000000 names. Each channel is a name, and so is a topic without channels.
 Examples:
   raftlookupd apply topics.toml --dry-run
   raftlookupd apply topics.toml --on-nsqds --prune --wait
@@ -126,14 +131,19 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
         let retry_timeout = retry_timeout.max(RETRY_TIMEOUT);
         write_difference(&client, retry_timeout, &set, &difference).await?;
     }
-    let json_result = json!({
-        "set": set,
-        "dry_run": apply.dry_run,
-        "declared": names_to_json(&difference.missing),
-        "withdrawn": names_to_json(&difference.surplus),
-        "no_longer_declared": names_to_json(&kept),
-        "unchanged": difference.unchanged,
-    });
+    let output = apply.client_args.output;
+    // JSON takes several times as much memory as the names themselves.
+    let json_result = match output {
+        OutputFormat::Table => Value::Null,
+        OutputFormat::Json => json!({
+            "set": set,
+            "dry_run": apply.dry_run,
+            "declared": to_json_names(&difference.missing),
+            "withdrawn": to_json_names(&difference.surplus),
+            "no_longer_declared": to_json_names(&kept),
+            "unchanged": difference.unchanged,
+        }),
+    };
     let text = difference.to_text(apply.dry_run);
     if !kept.is_empty() {
         let count = kept.len();
@@ -141,7 +151,6 @@ pub(crate) async fn run(apply: ApplyCommand) -> Result<(), CliError> {
             "the set {set} also keeps {count} names that are not in the file; --prune withdraws them"
         ));
     }
-    let output = apply.client_args.output;
     let names = group_names(names);
     let result = if let Some(fleet) = &fleet {
         let remaining = retry_timeout.saturating_sub(started_at.elapsed());
@@ -214,18 +223,38 @@ fn read_declaration(path: &Path) -> Result<Declaration, CliError> {
     let content = read.map_err(|error| {
         CliError::new(FailureKind::Usage, format!("cannot read {shown}: {error}"))
     })?;
-    Declaration::parse(&content).map_err(|mut errors| {
+    let declaration = Declaration::parse(&content).map_err(|mut errors| {
         let last = errors.pop().unwrap_or_default();
         for message in errors {
             print_note(&format!("{shown}: {message}"));
         }
         CliError::new(FailureKind::Usage, format!("{shown}: {last}"))
-    })
+    })?;
+    let count = declaration.names.len();
+    if count > MAX_NAMES {
+        let reason = format!(
+            "{shown}: it declares {count} names, more than the limit of {MAX_NAMES}: split it into several sets"
+        );
+        return Err(CliError::new(FailureKind::Usage, reason));
+    }
+    Ok(declaration)
 }
 
-fn names_to_json(names: &[RegistrationKey]) -> Vec<Value> {
-    let object = |(topic, channel): &RegistrationKey| json!({ "topic": topic, "channel": channel });
-    names.iter().map(object).collect()
+/// A name in the JSON output. `json!` would copy a [`Value`], and so hold each name twice.
+#[derive(Serialize)]
+struct JsonName<'a> {
+    topic: &'a str,
+    channel: Option<&'a str>,
+}
+
+fn to_json_names(names: &[RegistrationKey]) -> Vec<JsonName<'_>> {
+    names
+        .iter()
+        .map(|(topic, channel)| JsonName {
+            topic,
+            channel: channel.as_deref(),
+        })
+        .collect()
 }
 
 impl SetDiff {
@@ -256,6 +285,27 @@ impl SetDiff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_help_states_the_limits() {
+        let command = ApplyCommand::augment_args(clap::Command::new("apply"));
+        let help = command.get_after_help().unwrap().to_string();
+        assert!(help.contains(&format!("{MAX_FILE_MIB} MiB and {MAX_NAMES} names")));
+    }
+
+    #[test]
+    fn a_file_with_too_many_names_is_refused() {
+        let channels = Vec::from_iter((0..1_000).map(|n| n.to_string()));
+        let topics = (0..=MAX_NAMES / channels.len()).map(|n| (n.to_string(), json!(channels)));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let content = json!({ "set": "a", "topics": Value::from_iter(topics) });
+        std::fs::write(&file, content.to_string()).unwrap();
+        let reason = read_declaration(file.path()).map(drop).unwrap_err().reason;
+        assert!(
+            reason.contains("1001000 names, more than the limit of 1000000"),
+            "{reason}"
+        );
+    }
 
     #[test]
     fn missing_and_surplus_names_are_found() {
