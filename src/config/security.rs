@@ -113,8 +113,7 @@ pub(crate) struct SecurityDifferences {
     pub(crate) outliers: BTreeSet<String>,
 }
 
-/// Compares the settings that members have reported, by name. A member that has not reported a setting is left out;
-/// members of version 0.2.0 report none.
+/// Compares the settings that members have reported, by name. A member that has not reported a setting is left out.
 pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDifferences {
     let mut differences = SecurityDifferences::default();
     for flag in SECURITY_FLAGS

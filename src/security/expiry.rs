@@ -1,6 +1,6 @@
 //! Warns about certificates that expire soon at any member. PURE.
 //!
-//! Members report their expiries among their settings, where members of version 0.3.0 ignore them.
+//! Members report their expiries among their settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -51,8 +51,10 @@ pub(crate) fn expiry_warnings(members: &[(String, Vec<CommonSetting>)], now: u64
     for (member, settings) in members {
         let starts = decode(settings, START_PREFIX);
         for (flag, expiry) in decode(settings, EXPIRY_PREFIX) {
-            // Members before 0.13.0 report no start.
-            let lifetime = expiry.saturating_sub(starts.get(flag).copied().unwrap_or(0));
+            let Some(start) = starts.get(flag) else {
+                continue;
+            };
+            let lifetime = expiry.saturating_sub(*start);
             let warning_period = MAX_WARNING_PERIOD
                 .as_secs()
                 .min(lifetime / LIFETIME_DIVISOR);
@@ -93,7 +95,7 @@ mod tests {
         let members = [
             member("b", 114),
             member("a", 97),
-            ("old".into(), Vec::new()),
+            ("plain".into(), Vec::new()),
         ];
         assert_eq!(expiry_warnings(&members, 83 * DAY), [""; 0]);
         assert_eq!(
@@ -124,16 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn the_setting_of_released_versions_is_still_sent_and_enough() {
-        let released = CommonSetting {
-            flag: "the expiry of --tls-cert".into(),
-            value: (1_000 * DAY).to_string(),
-        };
-        assert!(expiry_settings([("tls-cert", 1..1_000 * DAY)].into()).contains(&released));
-        let members = [("old".to_string(), vec![released])];
+    fn the_settings_have_the_names_that_peers_recognize() {
+        let settings = expiry_settings([("tls-cert", 1..2)].into());
+        let settings = Vec::from_iter(settings.iter().map(|it| (&*it.flag, &*it.value)));
         assert_eq!(
-            [986, 987].map(|day| expiry_warnings(&members, day * DAY).len()),
-            [0, 1]
+            settings,
+            [
+                ("the expiry of --tls-cert", "2"),
+                ("the start of the validity of --tls-cert", "1")
+            ]
         );
     }
 }
