@@ -34,7 +34,7 @@ impl ClusterSecret {
         if let Some(index) = lines.clone().position(is_comment) {
             return Err(format!(
                 "line {} looks like a comment, and the file must have only the secret: remove that line. If \
-                 running members have this file, see \"A comment in the secret's file\" in docs/earlier-releases.md",
+                 it is the secret itself, create another with `openssl rand -hex 32`",
                 index + 1
             ));
         }
@@ -84,7 +84,7 @@ impl ClusterSecret {
 }
 
 /// Whether a line begins like the comments that configuration management puts into its files. Such a line is public, so
-/// it must not become the secret. Skipping it instead would silently change the secret of clusters that already use it.
+/// it must not become the secret. It is not skipped either, because a generated secret can begin in the same way.
 fn is_comment(line: &str) -> bool {
     ["#", "; ", "// "]
         .iter()
