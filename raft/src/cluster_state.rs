@@ -4,7 +4,7 @@
 //! - `rollback_file`: what peers have shown a restored member, on disk.
 //! - `view`: the only source for the leader, the voters and the members' addresses.
 //! - `leader_contact`: what the leader has told this member, and whether this member has stepped down.
-//! - `feature_levels`: which events the software versions of all members can read.
+//! - `feature_levels`: the software versions and feature levels of the members.
 
 pub(crate) mod feature_levels;
 pub(crate) mod identity;

@@ -1,7 +1,6 @@
 //! Defines this crate's error type, and the channel that reports a fatal error to the caller.
 
 use raftlookupd_storage::event::Refusal;
-use raftlookupd_storage::feature_level::LevelTooLow;
 use tokio::sync::watch;
 
 /// The error of all fallible calls in this crate.
@@ -29,9 +28,6 @@ pub enum Error {
     /// The disk or memory is almost full, and the event would need space. Nothing was proposed.
     #[error("the disk or memory is almost full")]
     DiskFull,
-    /// A member runs a version that cannot read the event. Nothing was proposed.
-    #[error(transparent)]
-    LevelTooLow(LevelTooLow),
     /// The member has not loaded its state yet, or does not belong to a cluster yet.
     #[error("this member is still loading")]
     Loading,

@@ -198,7 +198,6 @@ impl From<Error> for HttpError {
             Error::OutcomeUnknown => HttpError::OutcomeUnknown,
             Error::UnknownMember(reason) => HttpError::UnknownMember(reason),
             Error::ChangeRejected(reason) => HttpError::ChangeRefused(reason),
-            Error::LevelTooLow(reason) => HttpError::ChangeRefused(reason.to_string()),
             Error::EventRejected(Refusal::NotAttached | Refusal::Releasing)
             | Error::Storage(_)
             | Error::StorageFailed(_)

@@ -5,7 +5,7 @@
 //!
 //! - [`values`]: what a registration consists of, in nsqlookupd's terms.
 //! - [`event`]: the replicated format: what a log entry carries.
-//! - [`feature_level`]: which members can read which events.
+//! - [`feature_level`]: the kinds of events that a member can read.
 //! - [`history`]: what is remembered of past changes.
 //! - [`db`]: the [`RegistrationDb`](db::RegistrationDb), which applies events and answers queries.
 //! - [`rows`]: the registry as ordered keys and small values, whose hashes add up to the state hash.

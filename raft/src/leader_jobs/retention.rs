@@ -1,6 +1,5 @@
 //! Records the leader's time in the registry, and marks topics and channels without producers as idle. The registry
-//! removes idle names when their retention has passed. The first `ClockTick` event starts the history, as soon as all
-//! members can read it.
+//! removes idle names when their retention has passed. The first `ClockTick` event starts the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,6 @@ use raftlookupd_storage::registry::values::RegistrationKey;
 use tokio::time::Instant;
 
 use super::SCAN_PAGE_ROWS;
-use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
 use crate::health::RaisedAlarm;
@@ -35,7 +33,6 @@ const MAX_NAMES_PER_IDLE_EVENT: usize = 64;
 /// Records the time and marks idle names while this member leads.
 pub(crate) struct RetentionTask {
     pub(crate) view: ClusterView,
-    pub(crate) feature_levels: FeatureLevels,
     pub(crate) state: Arc<RegistryState>,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) proposer: Arc<Proposer>,
@@ -94,10 +91,7 @@ impl RetentionTask {
             max_elapsed_ms: millis(max_elapsed),
             retention_ms: millis(self.retention),
         };
-        // Not worth a warning: during a rolling upgrade, this is the normal state.
-        if self.feature_levels.check_supported(&time).is_ok() {
-            self.propose(time).await;
-        }
+        self.propose(time).await;
     }
 
     /// Marks names without producers, and removes the marks of names that are pinned or deleted.

@@ -18,9 +18,7 @@ use crate::monitor::alarms::AlarmSource;
 use crate::monitor::reports::tests::empty_reports;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
-use crate::tests::fixtures::{
-    FakeLog, FakeMetrics, current_levels, empty_registry, first_batch, run,
-};
+use crate::tests::fixtures::{FakeLog, FakeMetrics, empty_registry, first_batch, run};
 use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
@@ -31,7 +29,7 @@ fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<Fak
     let clock = Arc::new(ClusterClock::starting_at(START_TIME));
     let log = FakeLog::new(state.clone());
     let task = ExpiryTask {
-        proposer: Proposer::start(log.clone(), current_levels(), clock, tasks),
+        proposer: Proposer::start(log.clone(), clock, tasks),
         view: metrics.view(),
         state,
     };
@@ -47,7 +45,6 @@ fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
         let alarms = reports.alarms.clone();
         let task = RetentionTask {
             view: parts.view,
-            feature_levels: current_levels(),
             state: parts.state,
             clock: Arc::new(ClusterClock::starting_at(START_TIME)),
             proposer: parts.proposer,

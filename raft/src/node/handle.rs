@@ -132,9 +132,8 @@ impl NodeHandle {
     /// returned future is dropped. `client` is recorded in the history.
     ///
     /// # Errors
-    /// [`Error::LevelTooLow`], [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
+    /// [`Error::QueueFull`] or [`Error::Stopping`]. The event was not queued.
     pub fn submit(&self, event: Event, client: Option<Requester>) -> Result<SubmittedEvent> {
-        self.node.feature_levels.check_supported(&event)?;
         self.node.batcher.submit(event, client)
     }
 
@@ -144,7 +143,6 @@ impl NodeHandle {
     /// # Errors
     /// As [`submit`](Self::submit).
     pub fn submit_detached(&self, event: Event, client: Option<Requester>) -> Result<()> {
-        self.node.feature_levels.check_supported(&event)?;
         self.node.batcher.submit_detached(event, client)
     }
 

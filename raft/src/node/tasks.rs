@@ -287,7 +287,7 @@ impl Node {
 
     fn retention(&self) -> RetentionTask {
         from_node!(self, RetentionTask {
-            view, feature_levels, state, clock, proposer, reports;
+            view, state, clock, proposer, reports;
             retention: self.config.registration_retention,
         })
     }

@@ -14,7 +14,6 @@ use std::time::Duration;
 use openraft::Membership;
 use parking_lot::Mutex;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
-use raftlookupd_storage::feature_level::BASE_LEVEL;
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::wal::SystemDisk;
@@ -396,7 +395,6 @@ pub(crate) fn current_levels() -> FeatureLevels {
     FeatureLevels {
         view: FakeMetrics::new(&[&[1]], Some(1)).view(),
         verifier: empty_verifier(),
-        used_level: Arc::new(|| BASE_LEVEL),
     }
 }
 

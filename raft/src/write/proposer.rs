@@ -16,14 +16,13 @@ use raftlookupd_storage::registry::values::{MemberId, UnixMillis};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::message::{RemoteError, RpcResult};
 use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::types::Raft;
-use crate::write::requests::{withdraw, withdraw_expired};
+use crate::write::requests::withdraw_expired;
 
 /// Without a quorum, openraft may never respond. Giving up is safe, because members retry their batches and the
 /// registry recognizes duplicates.
@@ -74,7 +73,6 @@ impl NextEntry {
 
 /// Proposes entries while this member leads.
 pub(crate) struct Proposer {
-    feature_levels: FeatureLevels,
     clock: Arc<ClusterClock>,
     next_entry: Mutex<NextEntry>,
     wakeup: Notify,
@@ -90,12 +88,10 @@ impl Proposer {
     /// Starts the task that proposes.
     pub(crate) fn start(
         log: impl EntryWriter,
-        feature_levels: FeatureLevels,
         clock: Arc<ClusterClock>,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
         let proposer = Arc::new(Proposer {
-            feature_levels,
             clock,
             next_entry: Mutex::default(),
             wakeup: Notify::new(),
@@ -113,11 +109,9 @@ impl Proposer {
     /// another member.
     pub(crate) async fn submit(
         &self,
-        mut batch: MemberBatch,
+        batch: MemberBatch,
         waited: Duration,
     ) -> RpcResult<BatchResult> {
-        self.withdraw_unsupported(&mut batch.events);
-        self.check_supported(&batch.events)?;
         let (waiter, response) = oneshot::channel();
         self.next_entry.lock().add(batch, waiter, waited);
         self.wakeup.notify_one();
@@ -140,7 +134,6 @@ impl Proposer {
             };
             events.insert(0, tick);
         }
-        self.check_supported(&events)?;
         let (waiter, response) = oneshot::channel();
         self.next_entry.lock().leader_events.push((events, waiter));
         self.wakeup.notify_one();
@@ -156,30 +149,6 @@ impl Proposer {
     /// history dates them by the last `ClockTick` event, which may otherwise be a minute old.
     pub(crate) fn enable_event_timestamps(&self, retention_ms: u64) {
         self.retention_ms.get_or_init(|| retention_ms);
-    }
-
-    /// Withdraws the HTTP requests that an older member could not read. Otherwise, they would hold up the registrations
-    /// in the same batch.
-    fn withdraw_unsupported(&self, events: &mut [Event]) {
-        for position in 0..events.len() {
-            if let Err(error) = self.feature_levels.check_supported(&events[position])
-                && withdraw(events, position)
-            {
-                tracing::warn!(%error, "request not proposed");
-            }
-        }
-    }
-
-    /// Keeps events out of the log that a member could not read. The proposing member has already
-    /// checked this, but a member with an older version may have joined since.
-    fn check_supported(&self, events: &[Event]) -> RpcResult<()> {
-        events
-            .iter()
-            .try_for_each(|event| self.feature_levels.check_supported(event))
-            .map_err(|error| {
-                tracing::warn!(%error, "event not proposed");
-                RemoteError::Rejected(error.to_string())
-            })
     }
 
     /// Rejects all batches until [`resume`](Self::resume), since another member is about to lead. The members will
@@ -461,7 +430,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::tests::fixtures::{FakeMetrics, create_topic, current_levels, run, settle};
+    use crate::tests::fixtures::{create_topic, run, settle};
 
     /// A proposed entry, and the sender for its outcome.
     type Proposed = (Proposal, oneshot::Sender<Option<Vec<BatchResult>>>);
@@ -498,10 +467,6 @@ mod tests {
 
     impl Fixture {
         fn new() -> Fixture {
-            Fixture::at(current_levels())
-        }
-
-        fn at(feature_levels: FeatureLevels) -> Fixture {
             let (sender, proposed) = mpsc::unbounded_channel();
             let leads = Arc::new(AtomicBool::new(true));
             let log = FakeLog {
@@ -511,7 +476,7 @@ mod tests {
             let mut tasks = Tasks::default();
             let clock = Arc::new(ClusterClock::starting_at(0));
             Fixture {
-                proposer: Proposer::start(log, feature_levels, clock.clone(), &mut tasks),
+                proposer: Proposer::start(log, clock.clone(), &mut tasks),
                 proposed,
                 leads,
                 clock,
@@ -582,36 +547,6 @@ mod tests {
     fn batches(entry: &Proposal) -> Vec<(MemberId, u64)> {
         let number = |batch: &MemberBatch| (batch.member, batch.sequence);
         entry.batches.iter().map(number).collect()
-    }
-
-    #[test]
-    fn a_request_that_a_member_cannot_read_delays_no_others() {
-        run(async {
-            let feature_levels = FeatureLevels {
-                view: FakeMetrics::new(&[&[1, 2]], Some(1)).view(),
-                ..current_levels()
-            };
-            let mut older = crate::tests::fixtures::local_identity(2).identity();
-            older.feature_level -= 1;
-            let verifier = &feature_levels.verifier;
-            verifier.record_verified(2, &older, "").await.unwrap();
-            let mut fixture = Fixture::at(feature_levels);
-            let declared = Event::Declare {
-                set: "s".into(),
-                topic: "t".into(),
-                channel: None,
-                declared: true,
-            };
-            let mixed = MemberBatch {
-                events: vec![create_topic("t"), declared],
-                ..batch(1, 7)
-            };
-            let proposer = fixture.proposer.clone();
-            let submitted = async move { drop(proposer.submit(mixed, Duration::ZERO).await) };
-            fixture.tasks.spawn(submitted);
-            let (entry, _) = fixture.entry().await;
-            assert_eq!(entry.batches[0].events, [create_topic("t"), Event::Sweep]);
-        });
     }
 
     #[test]

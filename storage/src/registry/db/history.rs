@@ -9,9 +9,6 @@ use super::{EventContext, RegistrationDb};
 use crate::error::Result;
 use crate::registry::db::change_set::ChangeSet;
 use crate::registry::event::Event;
-use crate::registry::feature_level::{
-    BASE_LEVEL, DECLARED_SETS_LEVEL, FeatureLevel, HISTORY_LEVEL,
-};
 use crate::registry::history::{Action, ActionKind, Cause, HistoryEntry};
 use crate::registry::rows::Row;
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
@@ -212,21 +209,9 @@ impl RegistrationDb {
         self.history.len()
     }
 
-    /// Whether the registry keeps a history. It begins when all members can read it.
+    /// Whether the registry keeps a history. It begins with the first [`Event::ClockTick`].
     pub fn keeps_history(&self) -> bool {
         self.clock.is_some()
-    }
-
-    /// The feature level of the events that the registry has applied.
-    pub fn used_feature_level(&self) -> FeatureLevel {
-        // A pin may precede the first clock tick.
-        if !self.keeps_history() && self.retention.len() == 0 {
-            BASE_LEVEL
-        } else if self.retention.has_sets() {
-            DECLARED_SETS_LEVEL
-        } else {
-            HISTORY_LEVEL
-        }
     }
 }
 

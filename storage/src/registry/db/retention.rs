@@ -34,8 +34,6 @@ pub(super) struct Retention {
     by_age: BTreeSet<IdleAgeKey>,
     /// By topic and channel: the sets that declare the name, and `None` if an operator has pinned it.
     pinned: BTreeMap<String, BTreeMap<Option<String>, BTreeSet<Option<String>>>>,
-    /// The number of pins that belong to a set.
-    declared_count: usize,
 }
 
 /// A topic or channel without producers.
@@ -90,7 +88,6 @@ impl Retention {
     }
 
     pub(super) fn load_pinned(&mut self, pin: Pin) {
-        self.declared_count += usize::from(pin.set.is_some());
         let channels = self.pinned.entry(pin.topic).or_default();
         channels.entry(pin.channel).or_default().insert(pin.set);
     }
@@ -108,7 +105,7 @@ impl Retention {
         let Some(sets) = channels.get_mut(&pin.channel) else {
             return;
         };
-        self.declared_count -= usize::from(sets.remove(&pin.set) && pin.set.is_some());
+        sets.remove(&pin.set);
         if sets.is_empty() {
             channels.remove(&pin.channel);
         }
@@ -158,11 +155,6 @@ impl Retention {
                         })
                     })
             })
-    }
-
-    /// Whether any set declares a name.
-    pub(super) fn has_sets(&self) -> bool {
-        self.declared_count > 0
     }
 
     fn is_marked(&self, topic: &str, channel: Option<&str>) -> bool {
