@@ -12,7 +12,9 @@ use tokio::io::{AsyncRead, join, sink};
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::validation::{check_entries, check_snapshot, check_vote};
 use crate::peer::frames::FramedStream;
-use crate::peer::identity::handshake::{HandshakeRequest, HandshakeResponse, receive, send};
+use crate::peer::identity::handshake::{
+    HandshakeRequest, HandshakeResponse, PROTOCOL_VERSION, receive, send,
+};
 use crate::peer::message::{ConnectionClass, Request, Response};
 use crate::types::{Entry, LeaderId, LogId};
 
@@ -43,10 +45,10 @@ async fn greeting<T>(stream: &mut (impl AsyncRead + Unpin)) -> Option<T>
 where
     T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug,
 {
-    let (format, found) = receive::<T>(stream).await.ok()?;
+    let found = receive::<T>(stream).await.ok()?;
     let mut sent = Vec::new();
-    send(&mut sent, format, &found).await.unwrap();
-    let (_, again) = receive::<T>(&mut &sent[..]).await.unwrap();
+    send(&mut sent, PROTOCOL_VERSION, &found).await.unwrap();
+    let again = receive::<T>(&mut &sent[..]).await.unwrap();
     assert_eq!(again, found);
     Some(found)
 }
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
     use crate::peer::frames::encode_frame;
     use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
-    use crate::peer::identity::handshake::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, Recipient};
+    use crate::peer::identity::handshake::{MIN_PROTOCOL_VERSION, Recipient};
     use crate::peer::message::{
         Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
         RemoteError, SubmitBatchRequest,

@@ -29,7 +29,7 @@ use ring::{digest, hmac};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::peer::identity::handshake::{
-    AUTH_MARKER, ConnectionRefusal, HandshakeError, HandshakeResponse, MIN_PROTOCOL_VERSION,
+    AUTH_MARKER, ConnectionRefusal, HandshakeError, HandshakeResponse, PROTOCOL_VERSION,
     PeerIdentity, receive_prelude, send, send_bytes, skip_body,
 };
 pub use secret::ClusterSecret;
@@ -277,8 +277,7 @@ async fn refuse_client_without_secret(
         refusal: Some(ConnectionRefusal::SecretOnOneSide),
         peer_record: None,
     };
-    // Every supported release reads the oldest protocol version.
-    send(stream, MIN_PROTOCOL_VERSION, &handshake_response).await
+    send(stream, PROTOCOL_VERSION, &handshake_response).await
 }
 
 #[cfg(test)]

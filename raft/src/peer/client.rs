@@ -62,9 +62,6 @@ pub(crate) enum CallError {
     /// The peer was announced, but has not joined yet. Nothing was sent.
     #[error("it has not joined yet")]
     NotJoined,
-    /// The peer's version does not know the request. Nothing was sent.
-    #[error("it runs an older version, which does not know this request")]
-    Unsupported,
     /// The peer responded with an error. The call may have had an effect: see [`RemoteError`].
     #[error("{0}")]
     Remote(RemoteError),
@@ -80,7 +77,6 @@ impl From<DialError> for CallError {
             ) => CallError::ProtocolMismatch(text),
             DialError::Failed(_, text) => CallError::NoResponse(text),
             DialError::Rejected { peer, refusal } => CallError::Rejected { peer, refusal },
-            DialError::Unsupported => CallError::Unsupported,
         }
     }
 }
@@ -163,9 +159,7 @@ impl PeerClient {
             let mut frame = encode_request(request, Q::CLASS)?;
             let transfer_time = Duration::from_secs(frame.len() as u64 / MIN_BYTES_PER_SECOND);
             let deadline = deadline + transfer_time;
-            let result = self
-                .pool
-                .send(to, node, Q::CLASS, Q::MIN_RELEASE, &mut frame, deadline);
+            let result = self.pool.send(to, node, Q::CLASS, &mut frame, deadline);
             unwrap_response::<Q>(result.await?)
         };
         let response = response.await;
@@ -192,10 +186,7 @@ impl PeerClient {
             let dialled = dial_as_guest(&*self.pool.connector, &self.pool.local, record, address);
             let (mut connection, outcome) = dialled.await?;
             outcome.check_accepted()?;
-            if connection.release < Q::MIN_RELEASE {
-                return Err(DialError::Unsupported);
-            }
-            Ok(connection.call(&mut frame).await?)
+            Ok::<_, DialError>(connection.call(&mut frame).await?)
         };
         let response = tokio::time::timeout(deadline, exchange).await;
         unwrap_response::<Q>(response.map_err(DialError::from)??)
@@ -234,10 +225,6 @@ impl PeerClient {
     fn record_outcome(&self, peer: MemberId, node: &PeerNode, error: Option<&CallError>) {
         let name = node.name.as_str();
         let address = node.address.as_str();
-        if matches!(error, Some(CallError::Unsupported)) {
-            // Nothing was sent, so this says nothing about the peer.
-            return;
-        }
         let failure = error.filter(|error| !matches!(error, CallError::Remote(_)));
         let refusal = failure.and_then(|error| self.describe_refusal(error));
         let namesake = match failure {

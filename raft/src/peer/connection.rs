@@ -30,7 +30,7 @@ use crate::peer::identity::handshake::{
     self, ConnectionRefusal, FenceReason, HandshakeError, HandshakeRequest, HandshakeResponse,
     LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient, WitnessRecord,
 };
-use crate::peer::message::{ConnectionClass, Release, Response};
+use crate::peer::message::{ConnectionClass, Response};
 use crate::socket_options::set_incoming_options;
 use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
 
@@ -190,9 +190,6 @@ pub(crate) enum DialError {
     /// The connection attempt failed.
     #[error("{1}")]
     Failed(io::ErrorKind, String),
-    /// The peer's version does not know the request.
-    #[error("it runs an older version, which does not know this request")]
-    Unsupported,
 }
 
 impl From<io::Error> for DialError {
@@ -223,8 +220,6 @@ pub(crate) struct Connection {
     pub(super) address: String,
     /// The boot id of the process at the other end.
     pub(super) boot_id: u64,
-    /// The release of the process at the other end.
-    pub(super) release: Release,
     next_request_id: u32,
     /// The number of outstanding responses, including those that no caller waits for any more.
     pub(super) outstanding: u32,
@@ -325,13 +320,7 @@ pub(crate) async fn dial(
         class,
         peer_record: record,
     };
-    let handshake = |version| perform_handshake(connector, address, mss, &request, version);
-    let (mut stream, version, mut response) = handshake(PROTOCOL_VERSION).await?;
-    if version < PROTOCOL_VERSION
-        && let Some(ConnectionRefusal::UnsupportedVersion { .. }) = response.refusal
-    {
-        (stream, _, response) = handshake(version).await?;
-    }
+    let (stream, response) = perform_handshake(connector, address, mss, &request).await?;
     let outcome = evaluate_response(me, response, address);
     // A rolled-back process may still request the identity of a peer.
     if outcome.is_caller_rolled_back && to.is_some() {
@@ -345,7 +334,6 @@ pub(crate) async fn dial(
         class,
         address: address.to_string(),
         boot_id: outcome.identity.boot_id,
-        release: outcome.identity.release(),
         next_request_id: 0,
         outstanding: 0,
         outstanding_since: Instant::now(),
@@ -355,23 +343,22 @@ pub(crate) async fn dial(
     Ok((connection, outcome))
 }
 
-/// Connects and sends a handshake request in this protocol version. Returns the response and its version.
+/// Connects and sends a handshake request. Returns the stream and the response.
 async fn perform_handshake(
     connector: &Connector,
     address: &str,
     mss: TcpMss,
     handshake_request: &HandshakeRequest,
-    version: u8,
-) -> Result<(Box<dyn Stream>, u8, HandshakeResponse), DialError> {
+) -> Result<(Box<dyn Stream>, HandshakeResponse), DialError> {
     let connecting = connector(address.to_string(), mss);
     let timeout = CONNECT_TIMEOUT + SECURITY_HANDSHAKE_TIMEOUT;
     let mut stream = tokio::time::timeout(timeout, connecting).await??;
     let exchange = async {
-        handshake::send(&mut stream, version, handshake_request).await?;
+        handshake::send(&mut stream, PROTOCOL_VERSION, handshake_request).await?;
         handshake::receive(&mut stream).await
     };
-    let (version, response) = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await??;
-    Ok((stream, version, response))
+    let response = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await??;
+    Ok((stream, response))
 }
 
 /// Checks this process against the peer's record of it, and fences the process if it is rolled back or a duplicate. A

@@ -1,8 +1,8 @@
 //! Defines the requests and responses between members, as one type each.
 //!
 //! Variants are only appended, and any other change to a type in this file raises
-//! [`PROTOCOL_VERSION`](crate::peer::identity::handshake::PROTOCOL_VERSION). A new request is marked with the release
-//! that introduces it, as in `Name(Request) -> Response, Small since RELEASE_0_4;`.
+//! [`PROTOCOL_VERSION`](crate::peer::identity::handshake::PROTOCOL_VERSION). All supported releases know every request
+//! below. A release that adds one must not send it to a peer whose `software_version` is older.
 
 use openraft::error::{Infallible, RaftError};
 use openraft::raft::{
@@ -42,30 +42,18 @@ impl ConnectionClass {
     }
 }
 
-/// A release of raftlookupd, without its patch number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Release {
-    pub(crate) major: u32,
-    pub(crate) minor: u32,
-}
-
-const RELEASE_0_4: Release = Release { major: 0, minor: 4 };
-const RELEASE_0_7: Release = Release { major: 0, minor: 7 };
-
 /// A request, with the type of its response.
 pub(crate) trait Rpc: Send {
     type Response: Send;
     /// The kind of connection it is sent on.
     const CLASS: ConnectionClass;
-    /// The first release that knows the request. It is not sent to older members.
-    const MIN_RELEASE: Release = Release { major: 0, minor: 0 };
     fn into_request(self) -> Request;
     /// Unwraps the response; `None` if it belongs to another kind of request.
     fn from_response(response: Response) -> Option<Self::Response>;
 }
 
 macro_rules! rpcs {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident $(since $since:ident)?;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $class:ident;)*) => {
         /// A request from one member to another. Every request may be repeated safely.
         #[derive(Debug, Serialize, Deserialize)]
         pub(crate) enum Request {
@@ -83,7 +71,6 @@ macro_rules! rpcs {
         $(impl Rpc for $request {
             type Response = $response;
             const CLASS: ConnectionClass = ConnectionClass::$class;
-            $(const MIN_RELEASE: Release = $since;)?
 
             fn into_request(self) -> Request {
                 Request::$name(self)
@@ -122,7 +109,7 @@ rpcs! {
     Join(JoinRequest) -> JoinResponse, Small;
     /// A member asks to become a voter, and reports its address.
     Promote(PromoteRequest) -> (), Small;
-    /// An operator's change, forwarded to the leader. Only release 0.2.0 sends it, until it knows the leader's version.
+    /// A placeholder for the request that `TimedChange` has replaced. No supported version sends this.
     Change(MembershipChange) -> AffectedMember, Small;
     /// Asks for the progress of all members.
     Progress(ProgressRequest) -> Vec<ReplicationProgress>, Small;
@@ -155,11 +142,11 @@ rpcs! {
     /// A leader confirms its leadership for a read lease.
     HoldVote(HoldVoteRequest) -> bool, Small;
     /// A member whose data may be unusable asks the leader whether the cluster works without it.
-    ConfirmQuorum(ConfirmQuorumRequest) -> (), Small since RELEASE_0_4;
+    ConfirmQuorum(ConfirmQuorumRequest) -> (), Small;
     /// Two members tell each other to which members they have a broken link.
-    Links(LinkReport) -> LinkReport, Small since RELEASE_0_4;
+    Links(LinkReport) -> LinkReport, Small;
     /// A member that is about to delete a name asks whether the receiver still has to commit a REGISTER of it.
-    UndecidedRegisters(UndecidedRegistersRequest) -> Option<u64>, Small since RELEASE_0_7;
+    UndecidedRegisters(UndecidedRegistersRequest) -> Option<u64>, Small;
 }
 
 /// A response of openraft, which is never an error. openraft's errors can be nested to any depth, so decoding one could
@@ -435,7 +422,7 @@ pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
     /// The settings that must be the same at all members.
     pub(crate) settings: Vec<CommonSetting>,
-    /// Always `None`, and never read. The field keeps its place in the message for members of 0.9.0, which send it.
+    /// Always `None`, and never read. A placeholder, because fields are encoded by position.
     pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.
     pub(crate) tcp_address: String,

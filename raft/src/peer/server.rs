@@ -228,7 +228,7 @@ impl<S: RpcService> Server<S> {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
         remote: SocketAddr,
     ) -> io::Result<Option<(HandshakeRequest, RemoteCaller)>> {
-        let (version, request) = match handshake::receive::<HandshakeRequest>(stream).await {
+        let request = match handshake::receive_request(stream).await {
             Ok(received) => received,
             Err(HandshakeError::Io(error)) => return Err(error),
             Err(error) => {
@@ -269,7 +269,7 @@ impl<S: RpcService> Server<S> {
             }
         }
         let response = self.handshake_response(record, admitted.clone().err());
-        handshake::send(stream, version, &response).await?;
+        handshake::send(stream, PROTOCOL_VERSION, &response).await?;
         Ok(admitted.ok().map(|sender| (request, sender)))
     }
 

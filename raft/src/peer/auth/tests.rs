@@ -361,7 +361,7 @@ mod proof {
         send(&mut client, PROTOCOL_VERSION, &request).await.unwrap();
         let refused = authenticate_as_server(server, &secret("a")).await;
         assert!(matches!(refused, Err(AuthError::NoSecret(_))));
-        let (_, response): (u8, HandshakeResponse) = handshake::receive(&mut client).await.unwrap();
+        let response: HandshakeResponse = handshake::receive(&mut client).await.unwrap();
         assert_eq!(response.refusal, Some(ConnectionRefusal::SecretOnOneSide));
         let from = response.from;
         assert_eq!(from.name, ANONYMOUS_NAME);

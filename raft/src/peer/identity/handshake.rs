@@ -5,8 +5,8 @@
 //! unknown client can make this member buffer only that much. After the handshake, messages need no addresses, because
 //! sender and recipient are known.
 //!
-//! Members of adjacent releases can communicate during a rolling upgrade. The client first tries its newest protocol
-//! version, and retries with the server's version if that is an older one that it supports.
+//! Members of adjacent releases can communicate during a rolling upgrade. A server refuses a newer protocol version in
+//! its own version, so that the client of a later release can retry with that one.
 
 mod admission;
 mod wire;
@@ -18,30 +18,32 @@ use tracing::Level;
 
 use crate::health::describe_rollback;
 use crate::peer::identity::boot_history::PeerRecord;
-use crate::peer::message::{ConnectionClass, Release};
+use crate::peer::message::ConnectionClass;
 
 pub(crate) use admission::{
     Evidence, FenceReason, LocalIdentity, RemoteCaller, WitnessRecord, WitnessRecords,
 };
 pub use wire::MAGIC;
-pub(crate) use wire::{HandshakeError, receive, receive_prelude, send, send_bytes, skip_body};
+pub(crate) use wire::{
+    HandshakeError, receive, receive_prelude, receive_request, send, send_bytes, skip_body,
+};
 
 /// Version of the handshake, the frames and the messages.
 pub(crate) const PROTOCOL_VERSION: u8 = 10;
 
-/// The oldest version that is still supported: that of 0.2.0. Members that support no common version are refused.
+/// The oldest version in which a response is still read, because 0.16.1 sends [`ConnectionRefusal::SecretOnOneSide`] in
+/// it. Requests in this version are refused.
 pub(crate) const MIN_PROTOCOL_VERSION: u8 = 9;
 
 /// What to do about members that support no common version.
-const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.2.0 before one of them \
-    runs a later release";
+const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.16.1 before one of them \
+    runs a later release. Alternatively, stop all members and upgrade them together: see docs/upgrading.md";
 
 /// Limits the size of a handshake request or response.
 pub(crate) const MAX_HANDSHAKE_BYTES: usize = 1024;
 
 /// Takes the place of the protocol version in the messages that authenticate with the cluster secret, which precede the
-/// handshake. Members without a secret reject it with [`ConnectionRefusal::SecretOnOneSide`], and earlier releases as
-/// an unsupported version.
+/// handshake. Members without a secret reject it with [`ConnectionRefusal::SecretOnOneSide`].
 pub(crate) const AUTH_MARKER: u8 = 129;
 
 /// Limits the name of a member, so that it fits into a handshake request.
@@ -71,19 +73,8 @@ pub(crate) struct PeerIdentity {
     /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
     /// member has loaded.
     pub(crate) cluster_node_id: Option<ClusterNodeId>,
+    /// Peers show it to operators, and 0.16.1 chooses its requests by it.
     pub(crate) software_version: String,
-}
-
-impl PeerIdentity {
-    /// The release of its software; the oldest one if the version cannot be parsed.
-    pub(crate) fn release(&self) -> Release {
-        let mut numbers = self.software_version.split('.');
-        let mut next = || numbers.next()?.parse().ok();
-        Release {
-            major: next().unwrap_or(0),
-            minor: next().unwrap_or(0),
-        }
-    }
 }
 
 /// The member that the client intends to reach.
@@ -170,7 +161,8 @@ pub(crate) enum ConnectionRefusal {
         "only one of the two members has a cluster secret: start all members with the same --cluster-secret-file"
     )]
     SecretOnOneSide,
-    /// Means the same as [`ReceiverRolledBack`](Self::ReceiverRolledBack). Only release 0.3.0 sends it.
+    /// No supported version sends this. It keeps the meaning of [`ReceiverRolledBack`](Self::ReceiverRolledBack), because
+    /// any other refusal of a dial-back would let the peer count as verified.
     #[error("{}", ConnectionRefusal::ReceiverRolledBack)]
     Forked,
 }

@@ -15,8 +15,8 @@ use crate::peer::client::{CallError, PeerClient};
 use crate::peer::connection::{ConnectFuture, TcpMss};
 use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity, MAX_HANDSHAKE_BYTES};
 use crate::peer::message::{
-    ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, LinkReport, PromoteRequest,
-    ReadIndexRequest, RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
+    ConfirmLeaderRequest, Hello, HelloResponse, KeepAliveRequest, PromoteRequest, ReadIndexRequest,
+    RemoteError, Rpc, StepDownRequest, SubmitBatchRequest,
 };
 use crate::tests::fixtures::{
     create_topic, first_batch, guest_request, is_pending, local_identity, node,
@@ -35,18 +35,13 @@ struct FakeService {
     handled_count: AtomicUsize,
     is_caller_superseded: AtomicBool,
     record: OnceLock<PeerRecord>,
-    version: OnceLock<&'static str>,
     /// Time that each response takes.
     latency: OnceLock<Duration>,
 }
 
 impl RpcService for FakeService {
     fn identity(&self) -> PeerIdentity {
-        let mut identity = self.local.identity();
-        if let Some(version) = self.version.get() {
-            identity.software_version = (*version).into();
-        }
-        identity
+        self.local.identity()
     }
 
     async fn admit(&self, request: &HandshakeRequest) -> Result<RemoteCaller, ConnectionRefusal> {
@@ -115,7 +110,6 @@ impl Fixture {
             handled_count: AtomicUsize::new(0),
             is_caller_superseded: AtomicBool::new(false),
             record: OnceLock::new(),
-            version: OnceLock::new(),
             latency: OnceLock::new(),
         };
         Fixture {
@@ -231,7 +225,7 @@ async fn an_unsupported_version_gets_a_response_in_our_version() {
     let fixture = Fixture::new();
     let (mut stream, ended) = fixture.connect();
     stream.write_all(b"RLKP\xff\x00\x00").await.unwrap();
-    let (_, response): (_, HandshakeResponse) = handshake::receive(&mut stream).await.unwrap();
+    let response: HandshakeResponse = handshake::receive(&mut stream).await.unwrap();
     assert_eq!(response.from.name, "m2");
     let refusal = ConnectionRefusal::UnsupportedVersion { found: 255 };
     assert_eq!(response.refusal, Some(refusal));
@@ -455,7 +449,7 @@ async fn a_message_that_is_too_long_is_not_sent() {
     assert_eq!(fixture.dial_count(), 0);
 
     let (mut stream, ended) = fixture.greet(ConnectionClass::Small).await;
-    let _: (u8, HandshakeResponse) = handshake::receive(&mut stream).await.unwrap();
+    let _: HandshakeResponse = handshake::receive(&mut stream).await.unwrap();
     stream.write_all(&u32::MAX.to_be_bytes()).await.unwrap();
     stream.write_all(&[0; 4]).await.unwrap();
     let error = ended.await.unwrap().unwrap_err();
@@ -507,23 +501,6 @@ async fn a_caller_that_learns_of_its_rollback_sends_nothing_but_ignores_other_cl
         assert_eq!(has_conflict, cluster == CLUSTER);
     }
     assert_eq!(service.handled_count.load(Ordering::Relaxed), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_is_not_sent_to_a_release_that_does_not_know_it() {
-    let (fixture, client) = setup();
-    fixture.server.service().version.set("0.3.0").unwrap();
-    // On a new connection, on a pooled one, and as a guest.
-    for result in [
-        call(&client, LinkReport::default()).await,
-        call(&client, LinkReport::default()).await,
-        client
-            .call_address("2", LinkReport::default(), CALL_TIMEOUT)
-            .await,
-    ] {
-        assert!(matches!(result, Err(CallError::Unsupported)), "{result:?}");
-    }
-    assert_eq!(client.contacts().get(2).unwrap().total_failures, 0);
 }
 
 #[tokio::test(start_paused = true)]

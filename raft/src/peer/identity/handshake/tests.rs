@@ -193,14 +193,26 @@ fn the_longest_name_fits_into_a_handshake() {
 /// The message received from these bytes, and the number of bytes read.
 async fn receive_from(bytes: &[u8]) -> (Result<HandshakeRequest, HandshakeError>, usize) {
     let mut stream = bytes;
-    let received = receive(&mut stream).await;
-    let received = received.map(|(_, received)| received);
+    let received = receive_request(&mut stream).await;
     (received, bytes.len() - stream.len())
 }
 
 #[tokio::test]
-async fn a_peer_from_before_the_previous_release_is_told_how_to_upgrade() {
-    for version in 5..MIN_PROTOCOL_VERSION {
+async fn a_refusal_in_version_9_is_read() {
+    let refusal = HandshakeResponse {
+        from: member("a", 10, 7, 1).identity(),
+        refusal: Some(ConnectionRefusal::SecretOnOneSide),
+        peer_record: None,
+    };
+    let mut sent = Vec::new();
+    send(&mut sent, 9, &refusal).await.unwrap();
+    let received: HandshakeResponse = receive(&mut &sent[..]).await.unwrap();
+    assert_eq!(received, refusal);
+}
+
+#[tokio::test]
+async fn a_client_with_an_older_protocol_is_told_how_to_upgrade() {
+    for version in 5..PROTOCOL_VERSION {
         let mut sent = Vec::new();
         let message = guest_request(&member("a", 10, 7, 1));
         send(&mut sent, version, &message).await.unwrap();

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
-    AUTH_MARKER, ConnectionRefusal, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION, PROTOCOL_VERSION,
-    UPGRADE_ADVICE,
+    AUTH_MARKER, ConnectionRefusal, HandshakeRequest, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION,
+    PROTOCOL_VERSION, UPGRADE_ADVICE,
 };
 
 /// The first bytes of the peer protocol, in both directions.
@@ -110,16 +110,31 @@ pub(crate) async fn skip_body(
     }
 }
 
-/// Receives a handshake request or response, and its protocol version. Reads no byte beyond the message.
+/// Receives a handshake request, which must be in the current protocol version.
+pub(crate) async fn receive_request(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> std::result::Result<HandshakeRequest, HandshakeError> {
+    receive_since(stream, PROTOCOL_VERSION).await
+}
+
+/// Receives a handshake message in any protocol version that is still read.
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
-) -> std::result::Result<(u8, T), HandshakeError> {
+) -> std::result::Result<T, HandshakeError> {
+    receive_since(stream, MIN_PROTOCOL_VERSION).await
+}
+
+/// Reads no byte beyond the message.
+async fn receive_since<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    min_version: u8,
+) -> std::result::Result<T, HandshakeError> {
     let (version, length) = receive_prelude(stream).await?;
     if version == AUTH_MARKER {
         skip_body(stream, length).await?;
         return Err(HandshakeError::SecretOnOneSide);
     }
-    if !(MIN_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
+    if !(min_version..=PROTOCOL_VERSION).contains(&version) {
         return Err(HandshakeError::UnsupportedVersion(version));
     }
     let mut bytes = [0; MAX_HANDSHAKE_BYTES - PRELUDE_BYTES];
@@ -127,7 +142,5 @@ pub(crate) async fn receive<T: DeserializeOwned>(
         return Err(HandshakeError::Malformed(format!("it has {length} bytes")));
     };
     stream.read_exact(body).await?;
-    let value = decode("a handshake", body)
-        .map_err(|error| HandshakeError::Malformed(error.to_string()))?;
-    Ok((version, value))
+    decode("a handshake", body).map_err(|error| HandshakeError::Malformed(error.to_string()))
 }
