@@ -3,9 +3,10 @@
 //! The OpenAPI document and `docs/http.md` are generated from these types, so their comments are written for users.
 //!
 //! - Fields are serialized in the order of declaration. nsqlookupd's fields come first.
-//! - Fields are never renamed, removed or given another meaning: programs and members of other versions use them.
+//! - A program that follows the user docs keeps working. A documented field is renamed, removed or given another meaning
+//!   only where users gain from that, and the changelog then has the upgrade step.
 //! - Types with a parameter `S` hold strings of the registry, which a member borrows and a command owns.
-//! - A field that nsqlookupd or an earlier release does not send has `#[serde(default)]`, or is an `Option`.
+//! - A field that nsqlookupd or the previous release does not send has `#[serde(default)]`, or is an `Option`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -166,10 +167,8 @@ pub struct RegisteredNsqd<S: Default = String> {
     /// the connection.
     pub members: Vec<S>,
     /// The names of the members that still have a record of the nsqd, but are away or have lost the connection.
-    #[serde(default)]
     pub absent_members: Vec<S>,
     /// Whether lookups omit the nsqd, because it sends no PINGs or its members have been away for too long.
-    #[serde(default)]
     pub hidden: bool,
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
@@ -178,13 +177,10 @@ pub struct RegisteredNsqd<S: Default = String> {
     #[serde(skip)]
     pub(crate) other_connections: Vec<Vec<String>>,
     /// The source address and port of one connection from the nsqd to each of its members, as the registry has it.
-    #[serde(default)]
     pub remote_addresses: Vec<String>,
     /// Whether the responding member has not committed the nsqd's connection, or one of its topics, yet.
-    #[serde(default)]
     pub pending: bool,
     /// The nsqd's topics whose registration the responding member has not committed yet, sorted.
-    #[serde(default)]
     pub pending_topics: Vec<S>,
 }
 
@@ -293,7 +289,6 @@ pub struct ExplainedTopic {
     /// The topic's deleted channels, according to the event history.
     pub deleted_channels: Vec<DeletedChannel>,
     /// The declared channels that the explained nsqds have not registered.
-    #[serde(default)]
     pub gaps: Vec<ChannelGap>,
 }
 
@@ -358,7 +353,6 @@ pub struct ExplainedProducer {
     /// Whether lookups of the topic return the nsqd.
     pub listed: bool,
     /// Whether the responding member lists or omits the nsqd in spite of the registry.
-    #[serde(default)]
     pub pending: bool,
     /// Why the nsqd is listed or hidden, in one sentence.
     pub summary: String,
@@ -498,7 +492,6 @@ pub struct PinnedName {
     /// The set that declares the topic or channel. `null` if it was pinned directly.
     pub set: Option<String>,
     /// Whether the topic or channel currently exists. A pin remains after its topic or channel is deleted.
-    #[serde(default)]
     pub listed: bool,
 }
 
@@ -527,25 +520,21 @@ pub struct ClusterHealth {
     /// member has not written since starting.
     pub slowest_write_ms: Option<u64>,
     /// Whether the responding member's writes have been too slow for several seconds.
-    #[serde(default)]
     pub writes_slow: bool,
     /// The cluster's problems, one sentence each.
     pub complaints: Vec<String>,
     /// The same problems for programs, in the same order. Each has a `type`: `no_quorum` (with the names of the `silent`
     /// voters), `no_progress`, `silent` or `refusal` (with a `member`), `broken_links` (with `from` and `to`), or `other`.
     /// Later releases may add types.
-    #[serde(default)]
     #[cfg_attr(
         test,
         schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")
     )]
     pub problems: Vec<serde_json::Value>,
     /// Differences between the members' security settings, one sentence each. Warnings do not affect `healthy`.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// Certificates that expire soon, and a clock that differs from the cluster's time, one sentence each.
     /// Notices do not affect `healthy`.
-    #[serde(default)]
     pub notices: Vec<String>,
     /// The problems that members have reported about themselves.
     pub alarms: Vec<MemberAlarm>,
@@ -629,7 +618,6 @@ pub struct Members {
     /// All members of the cluster.
     pub members: Vec<Member>,
     /// The security flags that the members use and that a new member also needs, with placeholders for the values.
-    #[serde(default)]
     pub security_flags: Vec<String>,
 }
 
@@ -643,9 +631,7 @@ pub struct Member {
     pub name: String,
     /// The address at which other members reach this member.
     pub peer_address: String,
-    /// The address at which nsqds reach this member. `null` until the member has reported it, and for members older
-    /// than 0.2.0.
-    #[serde(default)]
+    /// The address at which nsqds reach this member. `null` until the member has reported it.
     pub tcp_address: Option<String>,
     /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
     #[cfg_attr(test, schemars(with = "String"))]
@@ -699,15 +685,11 @@ pub struct ClusterStatus {
     pub id: u64,
     /// The member's name.
     pub name: String,
-    /// The HTTP address that the member advertises to nsqds, which fetch channel lists from it. `null` for members
-    /// older than 0.3.0.
-    #[serde(default)]
-    pub http_address: Option<String>,
-    /// The address at which the member listens for nsqds. `null` for members older than 0.8.0.
-    #[serde(default)]
-    pub tcp_listen_address: Option<String>,
+    /// The HTTP address that the member advertises to nsqds, which fetch channel lists from it.
+    pub http_address: String,
+    /// The address at which the member listens for nsqds.
+    pub tcp_listen_address: String,
     /// The entries of the member's `--initial-cluster`, as `name=host:port`.
-    #[serde(default)]
     pub initial_cluster: Vec<String>,
     /// The leader's ID. `null` if the responding member knows of no leader with a quorum.
     pub leader: Option<u64>,
@@ -739,7 +721,6 @@ pub struct ClusterStatus {
     pub pending_events: usize,
     /// The number of nsqds, topics and channels that the member could not commit in time. The member serves them in
     /// responses that are marked as stale.
-    #[serde(default)]
     pub pending_registrations: usize,
     /// The number of changes from the member's nsqds that were committed since the member started.
     pub committed_events: u64,
@@ -760,23 +741,19 @@ pub struct ClusterStatus {
     /// All members of the cluster.
     pub members: Vec<StatusMember>,
     /// The member's repairs of channels. `null` with `--repair-channels=off`.
-    #[serde(default)]
     pub repairs: Option<RepairStatus>,
     /// Sentences that name the members whose repairs are off or fail. They do not affect the cluster's health.
-    #[serde(default)]
     pub repair_warnings: Vec<String>,
     /// The number of connections that the member has refused since it started: because of an allow-list, a limit, or an
     /// invalid V1 command.
-    #[serde(default)]
     pub refused_connections: u64,
     /// The nsqds whose members are all away, according to the responding member's registry, which can be out of date
-    /// without a quorum. They do not affect the cluster's health. `null` for members older than 0.14.0.
-    #[serde(default)]
-    pub stranded_nsqds: Option<StrandedNsqds>,
+    /// without a quorum. They do not affect the cluster's health.
+    pub stranded_nsqds: StrandedNsqds,
 }
 
 /// The nsqds whose members are all away. Members cannot tell whether these nsqds still run.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct StrandedNsqds {
     /// The nsqds that lookups still return, although not for their new topics.
@@ -788,7 +765,7 @@ pub struct StrandedNsqds {
 }
 
 /// A number of nsqds, with the addresses of some.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(JsonSchema))]
 pub struct NsqdGroup {
     /// The number of nsqds.

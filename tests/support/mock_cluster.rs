@@ -47,7 +47,8 @@ pub fn serve<R: IntoResponse + 'static>(
 /// Starts a cluster whose members never change. It responds to every change as if that had affected the member `c`
 /// (id 3). Returns its port, and the targets of the requested changes.
 pub fn serve_members(leader: Option<u64>, members: &[Value]) -> (u16, Receiver<String>) {
-    let members = json!({"leader": leader, "feature_level": 3, "members": members});
+    let members =
+        json!({"leader": leader, "feature_level": 3, "security_flags": [], "members": members});
     let (status, (sender, requested)) = (&*STATUS, mpsc::channel());
     let port = serve(move |request, _| {
         if let Some(change) = request.strip_prefix("POST ") {

@@ -39,7 +39,7 @@ impl UpdateScenario {
         }
         UpdateScenario {
             lookupds,
-            members: json!({"leader": 1, "feature_level": 3, "members": members}),
+            members: json!({"leader": 1, "feature_level": 3, "security_flags": [], "members": members}),
             info: nsqd_info(),
             remote_address: "127.0.0.1:2",
             routes: [0, 1],
@@ -79,7 +79,16 @@ impl UpdateScenario {
             let mut nsqd = nsqd_info();
             nsqd["http_port"] = json!(nsqd_port);
             nsqd["remote_address"] = json!(remote_address);
-            nsqd["connections"] = json!([]);
+            for list in [
+                "connections",
+                "absent_members",
+                "remote_addresses",
+                "pending_topics",
+            ] {
+                nsqd[list] = json!([]);
+            }
+            nsqd["hidden"] = json!(false);
+            nsqd["pending"] = json!(false);
             nsqd["members"] = connected.map(|(name, _)| name).collect();
             match request {
                 "GET /cluster/members" => members.to_string(),

@@ -178,7 +178,7 @@ impl ClusterClient {
         self.get("/nsqds", &[]).await
     }
 
-    /// All nsqds that the registry has, including the hidden ones. Members up to version 0.4.0 omit those.
+    /// All nsqds that the registry has, including the hidden ones.
     pub(crate) async fn all_nsqds(&self) -> Result<Vec<RegisteredNsqd>> {
         let all: Nsqds = self.get("/nsqds", &[WITH_HIDDEN]).await?;
         Ok(all.nsqds)
@@ -194,7 +194,7 @@ impl ClusterClient {
         let listed: Nsqds = self
             .get("/nsqds", &[LINEARIZABLE, ("producer", address)])
             .await?;
-        // Members of version 0.3.0 ignore `producer`, and list all nsqds.
+        // `producer` also matches an nsqd that has this port for HTTP.
         Ok(listed
             .nsqds
             .into_iter()
@@ -261,7 +261,7 @@ impl ClusterClient {
             .map(drop)
     }
 
-    /// The gaps of all declared channels, or of this topic and channel. Members before 0.7.0 lack the route.
+    /// The gaps of all declared channels, or of this topic and channel.
     pub(crate) async fn gaps(&self, only: Option<(&str, &str)>) -> Result<Vec<ChannelGap>> {
         let params = only.map(|(topic, channel)| [("topic", topic), ("channel", channel)]);
         let all: ChannelGaps = self.get("/gaps", params.as_slice().as_flattened()).await?;

@@ -314,7 +314,7 @@ async fn replace(
     });
     if old.name != name
         && let Err(error) = request_removal(client, &member_id_word(old.id), false).await
-        && (error.kind != FailureKind::NotFound || is_still_listed(client, old.id).await)
+        && error.kind != FailureKind::NotFound
     {
         return Err(error.context(format!("{name} is a voter; removing {}", old.name)));
     }
@@ -541,10 +541,7 @@ async fn request_removal(
     let response = match (removed, existing) {
         // The endpoint itself was removed, and exited before it responded; another endpoint
         // confirms the removal.
-        (Err(error), Some(existing))
-            if error.kind == FailureKind::NotFound
-                && !is_still_listed(client, existing.id).await =>
-        {
+        (Err(error), Some(existing)) if error.kind == FailureKind::NotFound => {
             let body = ChangedMember {
                 id: existing.id,
                 name: existing.name,
@@ -558,12 +555,6 @@ async fn request_removal(
     }?;
     report_unlisted_nsqds(&nsqds, &response.body.name);
     Ok(response)
-}
-
-/// Whether the cluster is seen to list a member that it has not found. An endpoint with 0.9.0 does not know `id=N`.
-async fn is_still_listed(client: &ClusterClient, id: u64) -> bool {
-    let current = client.current_members().await;
-    current.is_ok_and(|current| current.members.iter().any(|member| member.id == id))
 }
 
 /// Formats a member as `d (id 4)`.

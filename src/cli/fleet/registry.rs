@@ -89,7 +89,7 @@ impl Fleet<'_> {
 
     async fn read_committed_channels(&self, registry: &mut Registry) -> Result<(), CliError> {
         let Ok(names) = self.cluster.names().await else {
-            // Older members lack this route, and a proxy may refuse it in any way. Other errors will show again.
+            // A proxy may refuse this route in any way. Other errors will show again.
             let topics = Vec::from_iter(registry.listed.keys().cloned());
             return self
                 .read_channels(registry, topics.iter().map(String::as_str))

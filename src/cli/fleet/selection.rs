@@ -77,7 +77,10 @@ mod tests {
     use super::*;
 
     fn nsqd(fields: serde_json::Value) -> RegisteredNsqd {
-        let mut nsqd = json!({"broadcast_address": "h", "tcp_port": 1, "http_port": 2, "members": ["a"], "connections": []});
+        let mut nsqd = json!({
+            "broadcast_address": "h", "tcp_port": 1, "http_port": 2, "members": ["a"], "connections": [],
+            "absent_members": [], "hidden": false, "remote_addresses": [], "pending": false, "pending_topics": [],
+        });
         nsqd.as_object_mut()
             .unwrap()
             .extend(fields.as_object().unwrap().clone());

@@ -50,8 +50,8 @@ pub(in crate::http) async fn cluster_status(
         cluster_id: status.cluster_id,
         id: status.id,
         name: status.name,
-        http_address: Some(state.announced_address.clone()),
-        tcp_listen_address: Some(state.tcp_listen_address.clone()),
+        http_address: state.announced_address.clone(),
+        tcp_listen_address: state.tcp_listen_address.clone(),
         initial_cluster: initial.collect(),
         leader: status.leader,
         term: status.term,
@@ -75,11 +75,11 @@ pub(in crate::http) async fn cluster_status(
             + state
                 .metrics
                 .count_session_events(SessionEvent::ProtocolError),
-        stranded_nsqds: Some(StrandedNsqds {
+        stranded_nsqds: StrandedNsqds {
             listed: stranded.listed.into(),
             hidden: stranded.hidden.into(),
             timeout_ms: context.away_timeout_ms,
-        }),
+        },
         committed_events: status.committed_events,
         staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,

@@ -305,12 +305,12 @@ async fn describe() -> Value {
 }
 
 const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated replacement for nsqlookupd. You can send \
-    any request to any member. Routes, arguments and fields are never removed or changed, but new ones may be added. \
-    `x-since` names the release that introduced a route or field, unless that was 0.1.0.";
+    any request to any member. New routes, arguments and fields may be added. Existing ones change only where users \
+    gain from that, and the changelog then has the upgrade step.";
 
 const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, only programs on the member's own machine have the scopes `cluster` and `debug`.";
 
-/// Removes details of the source: sizes of integers, defaults for earlier versions, and line breaks.
+/// Removes details of the source: sizes of integers, defaults for omitted fields, and line breaks.
 fn simplify(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -350,31 +350,19 @@ fn stable_pointers(description: &Value) -> Vec<String> {
     pointers
 }
 
-/// Checks that everything released, according to the committed document, is still there with the same type. Marks what
-/// is new with this version.
-fn check_compatibility(before: &Value, now: &mut Value) {
-    let version = env!("CARGO_PKG_VERSION");
+/// Checks that everything in the committed document is still there with the same type. For a deliberate change, first
+/// delete the field or operation from that document.
+fn check_compatibility(before: &Value, now: &Value) {
     for pointer in stable_pointers(before) {
         let was = before.pointer(&pointer).unwrap();
-        if was["x-since"] != version {
-            let is = now
-                .pointer(&pointer)
-                .unwrap_or_else(|| panic!("{pointer} was released, and must stay"));
-            for kind in ["type", "$ref", "items", "anyOf"] {
-                assert_eq!(
-                    was[kind], is[kind],
-                    "{pointer} was released, and must keep its type"
-                );
-            }
-        }
-    }
-    for pointer in stable_pointers(now) {
-        let since = match before.pointer(&pointer) {
-            Some(before) => before["x-since"].clone(),
-            None => version.into(),
-        };
-        if let (Some(new), false) = (now.pointer_mut(&pointer), since.is_null()) {
-            new["x-since"] = since;
+        let is = now
+            .pointer(&pointer)
+            .unwrap_or_else(|| panic!("{pointer} is documented, and must stay"));
+        for kind in ["type", "$ref", "items", "anyOf"] {
+            assert_eq!(
+                was[kind], is[kind],
+                "{pointer} is documented, and must keep its type"
+            );
         }
     }
 }
@@ -384,8 +372,8 @@ async fn openapi_description_and_docs_match_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let description = root.join("src/http/openapi.json");
     let before = std::fs::read_to_string(&description).unwrap();
-    let mut now = describe().await;
-    check_compatibility(&serde_json::from_str(&before).unwrap(), &mut now);
+    let now = describe().await;
+    check_compatibility(&serde_json::from_str(&before).unwrap(), &now);
     let text = serde_json::to_string_pretty(&now).unwrap() + "\n";
     for (file, text) in [
         (description, text),

@@ -67,26 +67,6 @@ fn a_member_is_named_to_the_server_as_the_operator_has_written_it() {
 }
 
 #[test]
-fn a_member_that_is_not_found_but_still_listed_was_not_removed() {
-    let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| member(id, name, "voter"));
-    let members = json!({"leader": 1, "feature_level": 3, "members": members, "nsqds": []});
-    let port = serve(move |request, _| {
-        if request.starts_with("POST") {
-            let error = json!({"message": "MEMBER_NOT_FOUND"});
-            (StatusCode::NOT_FOUND, error.to_string())
-        } else {
-            (StatusCode::OK, members.to_string())
-        }
-    });
-    for args in [
-        &["remove", "id=2"][..],
-        &["replace", "b", "c", "127.0.0.1:3"],
-    ] {
-        assert_eq!(run_cluster_command(&[port], args).expect_code(5).stdout, "");
-    }
-}
-
-#[test]
 fn members_refuse_a_word_that_could_mean_two_of_them() {
     let cluster = Cluster::start(3, &[]);
     let member = &cluster.members[(cluster.leader() + 1) % 3];
@@ -158,7 +138,7 @@ fn serve_health(name: &str, health: Value) -> u16 {
     let mut status = STATUS.clone();
     status["name"] = json!(name);
     status["id"] = json!(name.as_bytes()[0]);
-    let members = json!({"leader": 1, "feature_level": 3, "members": [member(1, "a", "voter")]});
+    let members = json!({"leader": 1, "feature_level": 3, "security_flags": [], "members": [member(1, "a", "voter")]});
     serve(move |request, _| match request {
         "GET /cluster/members" => members.to_string(),
         "GET /cluster/status" => status.to_string(),
@@ -175,7 +155,8 @@ fn health_with(alarms: &[[&str; 3]]) -> Value {
         .map(|[member, kind, summary]| json!({"member": member, "type": kind, "summary": summary}));
     json!({
         "healthy": complaints.is_empty(), "quorum": true, "leader": 1, "complaints": complaints,
-        "alarms": Vec::from_iter(alarms), "members": [],
+        "alarms": Vec::from_iter(alarms), "members": [], "writes_slow": false, "problems": [], "warnings": [],
+        "notices": [],
     })
 }
 
@@ -226,7 +207,7 @@ fn status_without_a_quorum_adds_who_refuses_the_other_members() {
 #[test]
 fn a_change_goes_to_the_next_endpoint_if_a_member_accepts_it_only_from_its_own_machine() {
     let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| member(id, name, "voter"));
-    let listed = json!({"leader": 1, "feature_level": 3, "members": members, "nsqds": []});
+    let listed = json!({"leader": 1, "feature_level": 3, "security_flags": [], "members": members, "nsqds": []});
     let remote = serve(move |request, _| {
         if request.starts_with("POST") {
             let error = json!({"message": "OWN_MACHINE_ONLY", "reason": "use its own machine"});

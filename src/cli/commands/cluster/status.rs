@@ -38,7 +38,7 @@ const ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Prints the members, the size of the registry, and the problems.
 pub(super) async fn status(client: &ClusterClient, output: OutputFormat) -> Result<(), CliError> {
     let mut report = Report::fetch_confirmed(client).await?;
-    // A stale registry would show gaps that were closed. Members before 0.7.0 lack the route.
+    // A stale registry would show gaps that were closed. A proxy may refuse the route.
     if report.health.quorum {
         report.gaps = client.gaps(None).await.ok();
     }
@@ -255,8 +255,8 @@ impl Report {
     fn stranded_nsqds(&self) -> Option<&StrandedNsqds> {
         std::iter::once(&self.status)
             .chain(self.statuses.values())
-            .filter(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
-            .find_map(|status| status.stranded_nsqds.as_ref())
+            .find(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
+            .map(|status| &status.stranded_nsqds)
     }
 
     /// Each member knows only its own pending registrations.

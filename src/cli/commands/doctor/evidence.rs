@@ -90,7 +90,7 @@ impl Evidence {
     /// listens only on loopback, does not respond at the address that it announces, and has no nsqds.
     pub(super) fn spare_address<'a>(&self, member: &'a MemberReport) -> Option<&'a str> {
         let mut used = self.nsqds.iter().flat_map(|nsqd| &nsqd.members);
-        let address = member.tcp_listen_address.as_deref()?;
+        let address = member.tcp_listen_address.as_str();
         let is_spare = is_loopback_address(address)
             && !member.announces_loopback()
             && matches!(member.channels_error, Some(ChannelsError::Unreachable(_)))
@@ -174,10 +174,9 @@ pub(super) struct MemberReport {
     pub(super) notices: Vec<String>,
     /// The `host:port` at which nsqds request the channels of a topic.
     pub(super) http_address: String,
-    /// `None` for members before 0.8.0.
-    pub(super) tcp_listen_address: Option<String>,
     /// Why nsqds do not get the channels there.
     pub(super) channels_error: Option<ChannelsError>,
+    pub(super) tcp_listen_address: String,
     /// `None` with `--repair-channels=off`.
     pub(super) repairs: Option<RepairStatus>,
     pub(super) refused_connections: u64,

@@ -227,9 +227,9 @@ mod tests {
         evidence.nsqds[0].lookupds = vec![LookupdEntry::default()];
         evidence.assignable_members = ["a".into(), "b".into()].into();
         hide_nsqd(&mut evidence, &[], &["c"]);
-        report_of(&mut evidence, 0).tcp_listen_address = Some("0.0.0.0:4160".into());
+        report_of(&mut evidence, 0).tcp_listen_address = "0.0.0.0:4160".into();
         let b = report_of(&mut evidence, 1);
-        b.tcp_listen_address = Some("127.0.0.1:5160".into());
+        b.tcp_listen_address = "127.0.0.1:5160".into();
         b.channels_error = Some(ChannelsError::Unreachable("refused".into()));
         let text: String = diagnose(&evidence)
             .iter()
@@ -250,7 +250,7 @@ mod tests {
         // A proxy on its machine can serve the address that the member announces.
         assert_finds(&[], |evidence| {
             evidence.nsqds.clear();
-            report_of(evidence, 1).tcp_listen_address = Some("127.0.0.1:5160".into());
+            report_of(evidence, 1).tcp_listen_address = "127.0.0.1:5160".into();
         });
     }
 

@@ -109,7 +109,7 @@ async fn query_members(
         let report = match status {
             Ok(status) => {
                 let view = CombinedView::new(status, statuses.iter().flatten());
-                fetch_member_report(client, &client_args.tls_args, endpoint, &view, topic).await
+                fetch_member_report(client, endpoint, &view, topic).await
             }
             Err(error) => Err(error.clone()),
         };
@@ -215,7 +215,7 @@ async fn list_members(
     }
     for (endpoint, status) in responding {
         other_ports.push(endpoint.host_port());
-        other_ports.extend(status.http_address.as_deref());
+        other_ports.push(&status.http_address);
     }
     Ok(LookupdClassifier::new(addresses, &other_ports).await)
 }
@@ -243,7 +243,6 @@ fn survey_error(failures: &[CliError]) -> CliError {
 
 async fn fetch_member_report(
     client: &ClusterClient,
-    tls_args: &TlsArgs,
     endpoint: &Address,
     view: &CombinedView<'_>,
     topic: Option<&str>,
@@ -251,14 +250,7 @@ async fn fetch_member_report(
     let status = view.status;
     let health: ClusterHealth = client.health_of(endpoint).await?;
     let topic = topic.unwrap_or("doctor");
-    let channels = match &status.http_address {
-        Some(address) => fetch_channels_at(address, topic, &status.cluster_id).await,
-        None => fetch_channels(endpoint, tls_args, topic, &status.cluster_id).await,
-    };
-    let http_address = status
-        .http_address
-        .clone()
-        .unwrap_or_else(|| endpoint.host_port().into());
+    let channels = fetch_channels_at(&status.http_address, topic, &status.cluster_id).await;
     Ok(MemberReport {
         name: status.name.clone(),
         cluster_id: status.cluster_id.clone(),
@@ -283,7 +275,7 @@ async fn fetch_member_report(
             .collect(),
         warnings: health.warnings,
         notices: health.notices,
-        http_address,
+        http_address: status.http_address.clone(),
         tcp_listen_address: status.tcp_listen_address.clone(),
         repairs: status.repairs.clone(),
         refused_connections: status.refused_connections,
@@ -301,7 +293,7 @@ async fn fetch_channels_at(
     let addresses = resolve(host, port.parse().unwrap_or_default(), STEP_TIMEOUT).await;
     let fetch = async |address: SocketAddr| {
         let address = Address::parse(&address.to_string())?;
-        fetch_channels(&address, &TlsArgs::default(), topic, cluster_id).await
+        fetch_channels(&address, topic, cluster_id).await
     };
     try_addresses(&addresses.map_err(|error| error.to_string())?, fetch).await
 }
@@ -309,12 +301,11 @@ async fn fetch_channels_at(
 /// Requests the channels of a topic without a token, and checks that they come from this cluster.
 async fn fetch_channels(
     address: &Address,
-    tls_args: &TlsArgs,
     topic: &str,
     cluster_id: &str,
 ) -> Result<(), ChannelsError> {
-    let client =
-        ClusterClient::new(vec![address.clone()], tls_args, None)?.with_timeout(RESPONSE_TIMEOUT);
+    let client = ClusterClient::new(vec![address.clone()], &TlsArgs::default(), None)?
+        .with_timeout(RESPONSE_TIMEOUT);
     client.channels_of(address, topic).await?;
     let status = client.status_of(address);
     match status.await {
