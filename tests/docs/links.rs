@@ -43,35 +43,35 @@ fn the_index_lists_every_page() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Installed programs and files keep pointing to these places, so no later manual may move them.
+/// Messages and deployment files cite a section as `"Heading" in docs/page.md`.
 #[test]
-fn what_releases_cite_still_exists() {
-    let index = parse_page("docs/README.md");
-    for link in [
-        "behaviour.md#when-nsqd-gets-ok",
-        "compatibility.md",
-        "earlier-releases.md#a-comment-in-the-secrets-file",
-        "installation.md#connect-nsqadmin",
-        "kubernetes.md#in-place-of-the-nsqlookupds-of-nsqs-chart",
-        "kubernetes.md#restore",
-        "kubernetes.md#service-meshes",
-        "membership.md",
-        "migration.md#swap-in-place",
-        "operations.md",
-        "other-installations.md#docker-compose",
-        "other-installations.md#one-load-balancer",
-        "quick-start.md#docker-compose",
-        "reference.md#exit-statuses",
-        "repairs.md",
-        "security.md#add-a-secret-or-tls-to-a-running-cluster",
-        "security.md#rebuild-a-lost-directory",
-        "security.md#replace-the-ca",
-        "security.md#use-your-own-ca",
-        "topics.md#retire-a-channel-or-topic",
-        "upgrading.md",
-    ] {
-        assert!(has_target("docs/README.md", &index, link), "{link}");
+fn cited_headings_exist() {
+    let mut paths =
+        Vec::from(["src", "raft/src", "storage/src", "deploy"].map(|dir| repo_root().join(dir)));
+    let (mut citations, mut broken) = (0, Vec::new());
+    while let Some(path) = paths.pop() {
+        if let Ok(entries) = std::fs::read_dir(&path) {
+            paths.extend(entries.map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        // Without the backslashes that escape quotes in string literals.
+        let text = std::fs::read_to_string(&path)
+            .unwrap_or_default()
+            .replace('\\', "");
+        for (before, after) in text
+            .lines()
+            .filter_map(|line| line.split_once("\" in docs/"))
+        {
+            let heading = before.rsplit('"').next().unwrap();
+            let file = format!("docs/{}.md", after.split(".md").next().unwrap());
+            let (_, anchor) = &Page::parse(&format!("# {heading}")).anchors[0];
+            citations += 1;
+            if !has_anchor(&parse_page(&file), anchor) {
+                broken.push(format!("{}: {heading} in {file}", path.display()));
+            }
+        }
     }
+    assert!(citations > 0 && broken.is_empty(), "{broken:#?}");
 }
 
 fn has_target(from: &str, page: &Page, link: &str) -> bool {
