@@ -346,7 +346,7 @@ groups:
           runbook: docs/monitoring.md#raftlookupdbackupold
 
       - alert: RaftlookupdCertificateExpires
-        # The last two weeks, or the last quarter of a shorter lifetime. Members before 0.13.0 lack the second metric.
+        # The last two weeks, or the last quarter of a shorter lifetime.
         expr: |
           nsqlookup_certificate_expiry_timestamp_seconds - time() < 14 * 86400
           unless

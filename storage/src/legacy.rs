@@ -1,4 +1,4 @@
-//! Converts data paths of format 3, which only a development build before 0.1.0 wrote.
+//! Converts data paths of format 3 to the current format.
 //!
 //! No other module of this crate depends on this one. In reading order:
 //!

@@ -130,7 +130,7 @@ pub(crate) fn check_snapshot(
     }
 }
 
-/// Up to 0.14.0, a deposed leader can send its successor's entries as if they followed its own.
+/// Guards Raft's safety against a deposed leader that sends its successor's entries as if they followed its own.
 fn check_author(id: LogId, sender: &Vote) -> Result<(), InvalidMessage> {
     if id.leader_id > sender.leader_id {
         return Err(InvalidMessage::FromLaterLeader { index: id.index });

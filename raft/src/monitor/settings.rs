@@ -21,7 +21,7 @@ impl SettingsComparison {
         }
     }
 
-    /// All settings of this member. Members of 0.2.0 ignore the informative settings, which they do not know.
+    /// All settings of this member. Peers do not compare the informative settings with their own.
     pub(crate) fn for_peers(&self) -> Vec<CommonSetting> {
         [&self.own[..], &self.informative.lock()].concat()
     }

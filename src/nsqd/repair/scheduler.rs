@@ -65,7 +65,7 @@ pub(crate) type FoundGaps = BTreeMap<ProducerId, BTreeMap<Arc<str>, Vec<Arc<str>
 pub(crate) struct Target {
     /// With the address that the session comes from.
     pub(crate) nsqd: Producer,
-    /// This machine's address at which the session has arrived. The notes of releases before 0.13.0 lack it.
+    /// This machine's address at which the session has arrived. A stored note may lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) destination: Option<IpAddr>,
 }
@@ -103,7 +103,7 @@ pub(crate) struct PauseNote {
     #[serde(flatten)]
     pub(super) target: Target,
     pub(super) topic: Arc<str>,
-    /// Whether the pause is only for declared channels. Notes of 0.9.0 lack this.
+    /// Whether the pause is only for declared channels. A stored note omits it if it is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_for_gap: bool,
 }

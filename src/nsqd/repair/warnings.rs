@@ -27,7 +27,7 @@ pub(crate) fn repair_setting(unreachable_nsqds: Option<usize>) -> CommonSetting 
     }
 }
 
-/// Returns a sentence for each problem. Members before 0.9.0 report nothing, and are left out.
+/// Returns a sentence for each problem. Members that have not reported their state are left out.
 pub(crate) fn repair_warnings(members: &[(String, Vec<CommonSetting>)]) -> Vec<String> {
     let names_with = |states: &[&str]| {
         let matches = |setting: &CommonSetting| {
@@ -69,7 +69,7 @@ mod tests {
             let members = [
                 ("b".into(), vec![repair_setting(b)]),
                 ("a".into(), vec![repair_setting(a)]),
-                ("older".into(), Vec::new()),
+                ("silent".into(), Vec::new()),
             ];
             let warnings = repair_warnings(&members);
             let problems = warnings

@@ -79,7 +79,7 @@ pub struct AwayState {
 pub struct IncarnationStart {
     /// When its first batch was made.
     pub at: UnixMillis,
-    /// That of the absence which this start has ended. Without one, as under leaders up to 0.10.0, it is an estimate.
+    /// That of the absence which this start has ended. If the log has no such absence, it is an estimate.
     pub last_heard: UnixMillis,
 }
 

@@ -28,8 +28,8 @@ const MAX_BOOT_RECORDS: usize = 20_000;
 const RANDOM_BITS: u32 = 20;
 
 /// Returns a boot id: the wall clock, followed by random bits. A restored data path lacks the boot that a peer has
-/// recorded, and only the order of the ids tells which of its own boots came later. The ids of release 0.2.0 are
-/// entirely random.
+/// recorded, and only the order of the ids tells which of its own boots came later. A stored history may also
+/// begin with ids that are entirely random.
 pub(crate) fn new_boot_id(wall_clock: UnixMillis, random: u64) -> u64 {
     (wall_clock << RANDOM_BITS) | (random % (1 << RANDOM_BITS))
 }

@@ -17,13 +17,14 @@ use crate::text::toml_file::explain_error;
 /// The script that copies a member's files to where its configuration expects them.
 pub(super) const INSTALLER: &str = include_str!("install.sh");
 
-/// The SHA-256 hash of the script of version 0.6.0, which replaces files before it checks them.
+/// The SHA-256 hash of a script that existing directories can still contain, and that replaces files before it checks
+/// them.
 const OUTDATED_INSTALLER_HASH: &str =
     "5d1078335c31a5032293e3809b8b7a35731d4d4e86ede2d97be92bd6a1ebfa5b";
 
 pub(super) const GITIGNORE: &str = "# This directory contains keys and tokens.\n*\n";
 
-/// Whether a script is that of an earlier version, without edits of the operator.
+/// Whether a script is that outdated one, without edits of the operator.
 pub(super) fn is_outdated_installer(script: &str) -> bool {
     hex(&sha256(script)) == OUTDATED_INSTALLER_HASH
 }

@@ -11,8 +11,8 @@ use crate::registry::history::Action;
 use crate::registry::rows::{AttachmentNumber, IncarnationStart, MemberRow, Row};
 use crate::registry::values::{MemberId, UnixMillis};
 
-/// Leaders up to 0.10.0 do not record a member as away if it restarts within this time. Their entries must keep their
-/// effect, so such a member counts as alive until this long before its first batch.
+/// A stored log may lack the absence of a member that restarted within this time. It must replay to the same state
+/// hash, so such a member counts as alive until this long before its first batch.
 const UNNOTICED_RESTART_WINDOW_MS: UnixMillis = 4_000;
 
 /// The maximum number of starts stored for one member. A member that keeps crashing, and gets attachments in each
