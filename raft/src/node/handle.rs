@@ -429,7 +429,7 @@ impl NodeHandle {
                 feature_level: member.feature_level,
             }
         });
-        Health {
+        let mut health = Health {
             id: status.id,
             leader: status.leader.or(transferee),
             is_handing_over,
@@ -441,7 +441,14 @@ impl NodeHandle {
             alarms: self.node.reports.all_alarms(),
             write_times: self.write_times(),
             staleness: self.staleness(),
+        };
+        // After an outage, the quorum is back a moment before this member serves reads again. The self-check reports only
+        // failures that last.
+        if health.is_healthy() && self.node.barrier.is_failing_fast() {
+            let alarm = Alarm::ReadsFail("no read has been confirmed since the last outage".into());
+            health.alarms.push(alarm.raised_by(&status.name));
         }
+        health
     }
 
     /// How long the last writes of this member took; `None` if there was none since it started.

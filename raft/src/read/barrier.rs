@@ -181,8 +181,7 @@ impl Barrier {
 
     /// Like [`wait`](Self::wait), but ignores leases and waits for a round that begins after this call.
     pub(crate) async fn wait_for_next_round(&self, timeout: Duration) -> Result<()> {
-        let failing_since = self.status.lock().failing_since;
-        if failing_since.is_some_and(|since| since.elapsed() >= FAIL_FAST_THRESHOLD) {
+        if self.is_failing_fast() {
             return Err(Error::NoQuorum);
         }
         let (done, confirmed) = oneshot::channel();
@@ -192,6 +191,12 @@ impl Barrier {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Error::NoQuorum),
         }
+    }
+
+    /// Whether requests fail without waiting for a round.
+    pub(crate) fn is_failing_fast(&self) -> bool {
+        let failing_since = self.status.lock().failing_since;
+        failing_since.is_some_and(|since| since.elapsed() >= FAIL_FAST_THRESHOLD)
     }
 
     /// Whether rounds fail, or one has recently taken longer than a round trip may take.

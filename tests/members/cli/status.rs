@@ -1,10 +1,12 @@
 //! Tests when `raftlookupd status` says that a cluster is healthy.
 
+use std::time::{Duration, Instant};
+
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::mock_cluster::serve;
-use crate::support::wait_until;
+use crate::support::{WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn a_member_that_has_just_stopped_is_noticed() {
@@ -52,4 +54,30 @@ fn a_problem_that_every_member_reports_is_named_once() {
         let complaints = output["complaints"].as_array().unwrap();
         matches!(&complaints[..], [only] if only.as_str().unwrap().contains("--tombstone-lifetime"))
     });
+}
+
+#[test]
+fn a_member_is_healthy_after_an_outage_only_once_it_serves_reads() {
+    const READ: &str = "/topics?consistency=linearizable";
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.kill_all();
+    // Without a quorum at its start, it soon refuses reads without waiting.
+    cluster.members[0].start();
+    cluster.members[0].get_with_retry("/topics");
+    cluster.members[1].start();
+    let (member, deadline) = (&cluster.members[0], Instant::now() + WAIT_TIMEOUT);
+    // Without a pause, because the window is short.
+    while member
+        .get("/cluster/health")
+        .is_none_or(|health| health.status != 200)
+    {
+        assert!(Instant::now() < deadline, "it does not become healthy");
+    }
+    let started = Instant::now();
+    let response = member.get(READ).unwrap();
+    // On a starved machine, a read can still time out.
+    assert!(
+        response.status == 200 || started.elapsed() > Duration::from_millis(900),
+        "{response:?}"
+    );
 }
