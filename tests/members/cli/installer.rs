@@ -227,6 +227,17 @@ fn a_failed_rename_undoes_the_earlier_ones() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
+fn a_configuration_in_utf_16_is_not_installed() {
+    let machine = Machine::new();
+    let path = "cluster/a/raftlookupd.toml";
+    let text = format!("\u{feff}{}", machine.read(path));
+    let bytes = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    fs::write(machine.path(path), bytes).unwrap();
+    machine.install().expect_stderr(1, "save it as UTF-8");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: GNU install and mv")]
 fn a_restart_is_advised_only_while_the_member_runs_with_another_configuration() {
     let machine = Machine::new();
     let advises_restart = || machine.install().expect_code(0).stdout.contains("restart");

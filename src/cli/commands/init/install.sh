@@ -69,6 +69,8 @@ roll_back() {
 
 [ "$(id -u)" = 0 ] || fail "run this script as root"
 id raftlookupd >/dev/null 2>&1 || fail "the user raftlookupd does not exist: install the raftlookupd package first"
+# A member also accepts UTF-16, but sed, with which this script reads the file, does not.
+grep -qI . $config || fail "$config is missing or not in UTF-8: save it as UTF-8"
 
 # The files are staged on their final file system, so that installing them takes only renames.
 if [ -d "$directory" ]; then had_directory=true; else had_directory=false; fi
