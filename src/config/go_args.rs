@@ -140,7 +140,7 @@ For a cluster of three, run this on host1, and likewise on host2 and host3 with 
 IP1 to IP3 stand for the addresses of these machines:
   raftlookupd --name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
     --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162 \\
-    --peer-allow=IP1,IP2,IP3
+    --peer-allow=IP1,IP2,IP3,127.0.0.1
 
 Inspect the registry:
   raftlookupd topics                list all topics
