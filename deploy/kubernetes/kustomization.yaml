@@ -15,6 +15,6 @@ configurations:
 #  - beside-chart   # if the Helm chart is installed in the same namespace
 images:
   - name: raftlookupd
-    newTag: 0.16.1
+    newTag: 0.17.0
     # Where you have pushed the image:
     #newName: registry.example.com/raftlookupd
