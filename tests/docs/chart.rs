@@ -78,6 +78,14 @@ fn repairs_are_on_unless_turned_off() {
     assert_eq!(render(missing), render(""));
     let own = render("--set=nsqlookupd.extraEnv[0].name=RAFTLOOKUPD_REPAIR_CHANNELS");
     assert_eq!(own.concat().matches("REPAIR_CHANNELS").count(), 1);
+    // The chart cannot see whether these say "off".
+    for unseen in [
+        "extraEnvFrom[0].configMapRef.name=own",
+        "extraArgs[0]=--config=/own.toml",
+    ] {
+        let values = format!("--set=nsqlookupd.peerAllow={{10.0.0.0/8}},nsqlookupd.{unseen}");
+        assert!(!render(&values).concat().contains("REPAIR_CHANNELS"));
+    }
 }
 
 #[test]

@@ -138,10 +138,12 @@ spec:
             - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
             {{- end }}
-            {{- /* Also "on", which is not the default of the images up to 0.16.1. */}}
-            {{- if not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_REPAIR_CHANNELS")) }}
+            {{- /* Also "on", which is not the default of the images up to 0.16.1, unless it could override a user's "off". */}}
+            {{- $isOff := eq (toString $lookupd.repairChannels) "false" }}
+            {{- $hasUnseenSettings := or $lookupd.extraEnvFrom (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config")) }}
+            {{- if and (or $isOff (not $hasUnseenSettings)) (not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_REPAIR_CHANNELS"))) }}
             - name: RAFTLOOKUPD_REPAIR_CHANNELS
-              value: {{ eq (toString $lookupd.repairChannels) "false" | ternary "off" "on" | quote }}
+              value: {{ $isOff | ternary "off" "on" | quote }}
             {{- end }}
             {{- with $lookupd.repairAllow }}
             - name: RAFTLOOKUPD_REPAIR_ALLOW
