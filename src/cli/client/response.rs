@@ -145,17 +145,15 @@ fn kind_after_sending(method: &Method) -> FailureKind {
 /// Combines the failures of all endpoints, one on each line.
 pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
+    // An endpoint that has refused, or whose response was too large, has responded. A retry would get the same response.
+    let responded = kinds
+        .clone()
+        .find(|kind| matches!(kind, FailureKind::AccessDenied | FailureKind::Other));
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
-    // An endpoint whose response was too large has responded, whatever the other endpoints have done.
-    let has_responded = failures
-        .iter()
-        .any(|error| error.kind == FailureKind::Other);
-    let kind = common_kind.unwrap_or(if has_responded {
-        FailureKind::Other
-    } else {
-        FailureKind::Unreachable
-    });
+    let kind = common_kind
+        .or(responded)
+        .unwrap_or(FailureKind::Unreachable);
     let reasons: Vec<&str> = failures.iter().map(|error| &*error.reason).collect();
     CliError::new(kind, reasons.join("\n"))
 }
@@ -294,6 +292,14 @@ mod tests {
         let error = combine_failures(&[refused, too_large]);
         assert_eq!(error.kind.exit_code(), 1);
         assert!(error.reason.contains("larger than 64 MiB"), "{error}");
+    }
+
+    #[test]
+    fn a_refusal_is_not_hidden_by_a_member_that_is_down() {
+        let down = CliError::new(FailureKind::Unreachable, "connection refused");
+        let refused = CliError::new(FailureKind::AccessDenied, "only on its machine");
+        let error = combine_failures(&[down, refused]);
+        assert_eq!(error.kind, FailureKind::AccessDenied);
     }
 
     #[test]
