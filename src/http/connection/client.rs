@@ -3,7 +3,7 @@
 //! hyper does not read from the connection during that time, because a client may close its sending side after the
 //! request and still read the response.
 
-use std::net::{Shutdown, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -72,22 +72,11 @@ impl ClientSocket {
         self.connection.remote
     }
 
-    /// Whether the client runs on this member's machine. A connection to any address of the same machine comes from that
-    /// address.
+    /// Whether the client runs on this member's machine.
     pub(in crate::http) fn is_on_this_machine(&self) -> bool {
-        let source = self.remote().ip().to_canonical();
-        let destination = || {
-            Some(
-                self.connection
-                    .stream
-                    .upgrade()?
-                    .local_addr()
-                    .ok()?
-                    .ip()
-                    .to_canonical(),
-            )
-        };
-        source.is_loopback() || destination() == Some(source)
+        let stream = self.connection.stream.upgrade();
+        let destination = stream.and_then(|stream| stream.local_addr().ok());
+        is_same_machine(self.remote().ip(), destination.map(|address| address.ip()))
     }
 
     pub(in crate::http) fn stall(&self) -> &Arc<WriteStall> {
@@ -170,6 +159,12 @@ impl<S: Sync> FromRequestParts<S> for ClientSocket {
     }
 }
 
+/// Whether a connection stays on one machine. A connection to any address of the same machine comes from that address.
+fn is_same_machine(source: IpAddr, destination: Option<IpAddr>) -> bool {
+    let source = source.to_canonical();
+    source.is_loopback() || destination.is_some_and(|address| address.to_canonical() == source)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,6 +193,22 @@ mod tests {
         peer.shutdown().await.unwrap();
         with_timeout(client.read_closed()).await;
         assert!(is_pending(client.disconnected()).await, "it may still read");
+    }
+
+    #[test]
+    fn a_connection_from_loopback_or_from_its_destination_is_on_one_machine() {
+        for (source, destination, expected) in [
+            ("127.0.0.1", None, true),
+            ("10.0.0.1", Some("10.0.0.1"), true),
+            ("::ffff:10.0.0.1", Some("::ffff:10.0.0.1"), true),
+            ("10.0.0.2", Some("10.0.0.1"), false),
+            ("10.0.0.2", Some("127.0.0.1"), false),
+            ("10.0.0.1", None, false),
+        ] {
+            let destination = destination.map(|address| address.parse().unwrap());
+            let found = is_same_machine(source.parse().unwrap(), destination);
+            assert_eq!(found, expected, "from {source} to {destination:?}");
+        }
     }
 
     #[tokio::test]
