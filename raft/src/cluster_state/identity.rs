@@ -14,6 +14,7 @@ use raftlookupd_storage::wal::StoredVote;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::cluster_state::rollback_file;
 use crate::config::BootstrapMode;
 use crate::error::{Error, Result};
 use crate::peer::identity::boot_history::{AckWatermark, BootHistory, PeerRecord};
@@ -47,7 +48,8 @@ pub(crate) struct OwnMembership {
     /// The Raft node id.
     pub(crate) id: MemberId,
     /// The initial members, only at the member that bootstraps the cluster. They are stored because the process may die
-    /// before it writes the first log entry.
+    /// before it writes the first log entry. `restore` and `recover` store a cluster of one here too, because that is how
+    /// [`is_single_member`] knows it.
     pub(crate) initial_members: Option<BTreeMap<MemberId, PeerNode>>,
 }
 
@@ -185,6 +187,7 @@ pub(crate) fn check_data_path(
 ) -> Result<()> {
     load_identity(data_path, name, bootstrap_mode)?;
     load_boot_history(data_path)?;
+    rollback_file::load(data_path)?;
     Ok(())
 }
 
@@ -213,8 +216,8 @@ fn load_identity(
     Ok(Some(identity))
 }
 
-/// Whether a data path is empty, or belongs to a member that bootstrapped a cluster of one. A data path of format 3
-/// counts too, since only those of such members can be used.
+/// Whether a data path is empty, or belongs to a member that began as a cluster of one, by a first start, `restore` or
+/// `recover`. A data path of format 3 counts too, since only those of such members can be used.
 ///
 /// # Errors
 /// [`Error::Storage`] if it cannot be read.
@@ -373,7 +376,11 @@ mod tests {
 
     #[test]
     fn a_record_that_cannot_be_read_is_not_taken_for_a_missing_one() {
-        for name in [FILE_NAME, own_files::BOOT_HISTORY_FILE] {
+        for name in [
+            FILE_NAME,
+            own_files::BOOT_HISTORY_FILE,
+            own_files::ROLLBACK_FILE,
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let check = || check_data_path(dir.path(), "a", &BootstrapMode::SingleMember);
             check().unwrap();
