@@ -251,9 +251,9 @@ impl Alarm {
                 "{}: run `raftlookupd status` at {witness}. If {witness} has a quorum without {member}, stop {member}, \
                  run `raftlookupd recover --set-aside --data-path=DIR` there, and start it with the current members \
                  in --initial-cluster. Otherwise, keep {member} running, and start the members that are down, as \
-                 {witness} lists them. If none is down, restart {member} with all of those members in \
-                 --initial-cluster. To give up the newer data instead, stop {witness} for good, and wait {}. If neither \
-                 gives a quorum, stop all members, and run `raftlookupd recover --force-new-cluster --data-path=DIR` at \
+                 {witness} lists them. If none is down, choose one of two ways. To keep the newer data, restart \
+                 {member} with all of those members in --initial-cluster. To give it up, leave {member} as it is, \
+                 stop {witness} for good, and wait {}. If that gives no quorum, stop all members, and run `raftlookupd recover --force-new-cluster --data-path=DIR` at \
                  the one whose data you want to keep",
                 describe_rollback(member, witness),
                 human_duration(WITNESS_TIMEOUT)
@@ -325,7 +325,8 @@ mod tests {
             .raised_by("m1")
             .summary;
         let steps = [
-            "If none is down, restart m1",
+            "To keep the newer data, restart m1",
+            "To give it up, leave m1 as it is",
             "stop m4 for good",
             "--force-new-cluster",
         ];
