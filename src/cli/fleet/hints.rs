@@ -249,12 +249,11 @@ async fn count_holders_of_all(
     let is_connected =
         |nsqd: &RegisteredNsqd| !nsqd.hidden && !nsqd.pending && !nsqd.members.is_empty();
     let are_all_connected = nsqds.is_ok_and(|nsqds| nsqds.iter().all(is_connected));
-    let topics = BTreeSet::from_iter(
-        channels
-            .iter()
-            .map(|(topic, _)| *topic)
-            .filter(|_| !are_all_connected),
-    );
+    let topics: BTreeSet<&str> = if are_all_connected {
+        BTreeSet::new()
+    } else {
+        channels.iter().map(|(topic, _)| *topic).collect()
+    };
     let with_topic: BTreeMap<&str, Option<usize>> = stream::iter(topics)
         .map(async |topic| (topic, count_topic_holders(cluster, topic).await))
         .buffer_unordered(MAX_IN_FLIGHT_REQUESTS)
@@ -263,7 +262,9 @@ async fn count_holders_of_all(
     let count = async |&(topic, channel): &(&str, &str)| {
         let covered = coverage.get(topic).map(|channels| channels.get(channel));
         match (covered, with_topic.get(topic)) {
-            (Some(covered), None) => Some(covered.map_or(0, |covered| covered.present)),
+            (Some(covered), _) if are_all_connected => {
+                Some(covered.map_or(0, |covered| covered.present))
+            }
             (Some(Some(covered)), Some(all)) => Some((*all)?.saturating_sub(covered.missing)),
             // The name was deleted, or the coverage is too large, or a proxy refuses it.
             _ => count_holders(cluster, topic, Some(channel)).await,

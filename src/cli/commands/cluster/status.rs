@@ -33,6 +33,7 @@ Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quo
 /// How long `status` waits for the leader to hear from all members. The leader calls a member silent before that.
 const ACK_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// How often `status` asks again while an acknowledgement is missing.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Prints the members, the size of the registry, and the problems.

@@ -516,7 +516,7 @@ mod tests {
         fixture.register(&[2], "h3", ("orders", None));
         fixture.apply_accepted(2, vacate("h3", 1));
         fixture.apply_accepted(1, declare("shop", ("mails", Some("audit")), true));
-        // More than one event may remove.
+        // These are more claims than one event can remove.
         let topics = Vec::from_iter((0..3_000).map(|number| format!("t{number}#ephemeral")));
         fixture.apply(
             1,

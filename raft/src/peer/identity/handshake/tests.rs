@@ -241,15 +241,15 @@ async fn received_messages_are_bounded() {
         Err(HandshakeError::UnsupportedVersion(255))
     ));
     assert_eq!(read, PRELUDE_BYTES);
-    let long = [b"RLKP\x09\xff\xff", &[0; 100_000][..]].concat();
+    let long = [b"RLKP\x0a\xff\xff", &[0; 100_000][..]].concat();
     let (received, read) = receive_from(&long).await;
     assert!(matches!(received, Err(HandshakeError::Malformed(_))));
     assert_eq!(read, PRELUDE_BYTES);
-    let garbage = [b"RLKP\x09\x00\x09", &[9; 9][..]].concat();
+    let garbage = [b"RLKP\x0a\x00\x09", &[9; 9][..]].concat();
     let (received, _) = receive_from(&garbage).await;
     assert!(matches!(received, Err(HandshakeError::Malformed(_))));
     let (received, _) = receive_from(b"POST /raft/vote HTTP/1.1\r\n").await;
     assert!(matches!(received, Err(HandshakeError::UnknownProtocol)));
-    let (received, _) = receive_from(b"RLKP\x09\x00\x09 ").await;
+    let (received, _) = receive_from(b"RLKP\x0a\x00\x09 ").await;
     assert!(matches!(received, Err(HandshakeError::Io(_))));
 }
