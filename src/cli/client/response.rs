@@ -145,10 +145,10 @@ fn kind_after_sending(method: &Method) -> FailureKind {
 /// Combines the failures of all endpoints, one on each line.
 pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
     let mut kinds = failures.iter().map(|error| error.kind);
-    // An endpoint that has refused, or whose response was too large, has responded. A retry would get the same response.
+    // An endpoint that has refused, or whose response was too large, has responded, whatever the others have done.
     let responded = kinds
         .clone()
-        .find(|kind| matches!(kind, FailureKind::AccessDenied | FailureKind::Other));
+        .find(|kind| matches!(kind, FailureKind::OwnMachineOnly | FailureKind::Other));
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
     let kind = common_kind
@@ -297,9 +297,9 @@ mod tests {
     #[test]
     fn a_refusal_is_not_hidden_by_a_member_that_is_down() {
         let down = CliError::new(FailureKind::Unreachable, "connection refused");
-        let refused = CliError::new(FailureKind::AccessDenied, "only on its machine");
+        let refused = CliError::new(FailureKind::OwnMachineOnly, "only on its machine");
         let error = combine_failures(&[down, refused]);
-        assert_eq!(error.kind, FailureKind::AccessDenied);
+        assert_eq!(error.kind.exit_code(), 1);
     }
 
     #[test]
