@@ -2,7 +2,8 @@
 //!
 //! The parser of rustls skips, without a word, whatever does not begin a line exactly as it expects. But people join
 //! files that lack a final line break, and indent them in YAML. So the `pem` crate parses the blocks. A member refuses
-//! a file if it cannot use every certificate in it, because the operator would take all of them to be in use.
+//! a file for its own ports if it cannot use every certificate in it, because the operator would take all of them to
+//! be in use.
 
 use std::sync::Arc;
 
@@ -149,20 +150,22 @@ fn certificate_blocks(
     let mut certificates = Vec::new();
     for (number, block) in (1..).zip(parse_blocks(file)) {
         let certificate = match block.as_ref().map(|block| (block.tag(), block.contents())) {
-            Some(("CERTIFICATE", der)) => {
+            Ok(("CERTIFICATE", der)) => {
                 let certificate = CertificateDer::from(der.to_vec());
                 let checked = check(&certificate).map_err(|error| describe_own_error(&error));
                 checked.map(|()| certificate)
             }
-            Some((format @ ("TRUSTED CERTIFICATE" | "X509 CERTIFICATE"), _)) => Err(format!(
+            Ok((format @ ("TRUSTED CERTIFICATE" | "X509 CERTIFICATE"), _)) => Err(format!(
                 "it has the format {format}: convert it with `openssl x509`"
             )),
-            Some(("PKCS7", _)) => {
+            Ok(("PKCS7", _)) => {
                 Err("it has the format PKCS7: convert it with `openssl pkcs7 -print_certs`".into())
             }
             // Keys, parameters, requests and revocation lists often share a file with certificates.
-            Some(_) => continue,
-            None => Err(
+            Ok(_) => continue,
+            // A key with a password can have headers, which are not parsed.
+            Err(label) if label.ends_with("PRIVATE KEY") => continue,
+            Err(_) => Err(
                 "it is not valid PEM: check its line breaks, and its BEGIN and END lines".into(),
             ),
         };
@@ -182,8 +185,8 @@ fn to_key(block: Pem) -> Option<PrivateKeyDer<'static>> {
     }
 }
 
-/// Returns the blocks of a file, with `None` for each one that is damaged.
-fn parse_blocks(file: &[u8]) -> Vec<Option<Pem>> {
+/// Returns the blocks of a file. A block that cannot be parsed has only its label, which is empty if that is lost too.
+fn parse_blocks(file: &[u8]) -> Vec<Result<Pem, String>> {
     // The text between blocks may be in any encoding.
     let text = String::from_utf8_lossy(file);
     // The parser would accept a block whose first line is commented out, which must not be trusted. Concatenated files
@@ -200,11 +203,12 @@ fn parse_blocks(file: &[u8]) -> Vec<Option<Pem>> {
     for (index, part) in text.split(BEGIN_MARKER).enumerate() {
         let has_beginning = index > 0;
         if has_beginning {
-            blocks.push(pem::parse(format!("{BEGIN_MARKER}{part}")).ok());
+            let label = part.split_once("-----").map_or("", |(label, _)| label);
+            blocks.push(pem::parse(format!("{BEGIN_MARKER}{part}")).map_err(|_| label.into()));
         }
         // Each further end belongs to a block that has lost its beginning.
         let ends = part.matches(END_MARKER).skip(has_beginning.into());
-        blocks.extend(ends.map(|_| None));
+        blocks.extend(ends.map(|_| Err(String::new())));
     }
     blocks
 }

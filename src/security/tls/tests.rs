@@ -294,6 +294,17 @@ fn an_unusable_block_is_refused_by_a_member_and_skipped_by_a_client() {
 }
 
 #[test]
+fn a_key_with_a_password_may_share_the_ca_file() {
+    let ca = ca(2200);
+    let mut files = files(issue(Some(&ca), GOOD), &[&ca]);
+    files[2].extend(
+        b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n\
+          AAAA\n-----END RSA PRIVATE KEY-----\n",
+    );
+    assert_eq!(load_peer(&files, None).err(), None);
+}
+
+#[test]
 fn an_address_that_was_issued_as_a_name_is_explained() {
     let ca = ca(2200);
     let as_name: Edit = |params| {
