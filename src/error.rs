@@ -230,7 +230,8 @@ impl FailureKind {
                 FailureKind::NotFound
             }
             (409, code::CHANGE_REFUSED) => FailureKind::Refused,
-            (403, code::OWN_MACHINE_ONLY) => FailureKind::OwnMachineOnly,
+            // The commands send NSQ's Accept header, so they get 401 in place of 403.
+            (401 | 403, code::OWN_MACHINE_ONLY) => FailureKind::OwnMachineOnly,
             (401 | 403, _) => FailureKind::AccessDenied,
             (429, _) => FailureKind::RateLimited,
             (_, code::DISK_FULL) => FailureKind::NoSpace,

@@ -135,7 +135,8 @@ fn a_backup_comes_from_the_next_endpoint_if_a_member_serves_only_its_own_machine
     let refusal = r#"{"message":"OWN_MACHINE_ONLY","reason":"use its own machine"}"#;
     let remote = mock_http::serve(|_, target| match target {
         "/ping" => (200, "OK".into()),
-        _ => (403, refusal.into()),
+        // A client with NSQ's Accept header, such as the command, gets 401 in place of 403.
+        _ => (401, refusal.into()),
     });
     run_cli(&[remote], &args).expect_stderr(1, "use its own machine");
     run_cli(&[remote, serve(|_, _| BACKUP)], &args).expect_code(0);
