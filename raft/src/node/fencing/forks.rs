@@ -67,8 +67,8 @@ const NO_MAJORITY_ADVICE: &str = "this member's registry has diverged, and no ma
 /// What new handshakes with the conflicting peers have shown.
 #[derive(Default)]
 struct Conflicts {
-    /// A peer that remembers something that this member lacks.
-    witness: Option<String>,
+    /// The peers that remember something that this member lacks.
+    witnesses: BTreeMap<MemberId, String>,
     /// The peers that lack something that this member remembers, and have a leader nevertheless.
     forked_peers: Vec<String>,
 }
@@ -99,7 +99,7 @@ impl ForkMonitor {
             let needs_advice = last_quorum.elapsed() > ADVICE_DELAY;
             let conflicts = self.check_conflicts().await;
             // The order matters: first this member finds what it lacks, then the leader runs its round.
-            if let Some(witness) = &conflicts.witness
+            if let Some(witness) = conflicts.witnesses.values().next_back()
                 && let Some(fatal_error) = self.leave_if_confirmed(witness).await
             {
                 fatal_sender.send_replace(Some(fatal_error));
@@ -126,18 +126,19 @@ impl ForkMonitor {
         if let Some(witness) = witness_against_only_voter(local_identity, &self.view) {
             return Some(Alarm::OnlyVoterRolledBack { witness });
         }
-        if let Some(witness) = conflicts.witness {
-            return Some(Alarm::RolledBack { witness });
-        }
+        // Once this member's history has removed a witness, the operator has chosen that history.
         let is_removed = |id| {
             self.state
                 .read(|db| db.member(id).is_some_and(|member| member.removed))
         };
+        let mut witnesses = conflicts.witnesses.into_iter();
+        if let Some((_, witness)) = witnesses.rfind(|(id, _)| !is_removed(*id)) {
+            return Some(Alarm::RolledBack { witness });
+        }
         let mut callers = local_identity.recent_witnesses().into_iter();
         let caller = callers.find(|caller| match caller.evidence {
             Evidence::Record => true,
-            // Once this member's history has removed the caller, the operator has chosen that history. A caller that was
-            // emptied can also rejoin under the same id, and only the end of its calls shows that.
+            // A caller that was emptied can rejoin under the same id, and only the end of its calls shows that.
             Evidence::RecordAfterFork => {
                 !is_removed(caller.id) && caller.seen_at.elapsed() < FORK_ALARM_TIMEOUT
             }
@@ -178,7 +179,7 @@ impl ForkMonitor {
         for (id, address, outcome) in join_all(handshakes).await {
             let has_forked = match outcome {
                 Ok(outcome) if outcome.is_caller_rolled_back => {
-                    conflicts.witness = Some(outcome.identity.name);
+                    conflicts.witnesses.insert(id, outcome.identity.name);
                     false
                 }
                 Ok(outcome) if outcome.is_peer_rolled_back() => {
@@ -359,6 +360,36 @@ mod tests {
             assert_eq!(alarm(), None);
             me.record_witness(2, "m2", Evidence::Record);
             assert_eq!(alarm(), raised, "a member that abstains must say why");
+        });
+    }
+
+    #[test]
+    fn a_removed_witness_raises_no_alarm_and_hides_no_other_witness() {
+        run(async {
+            let (verifier, peers) = FakeHosts::default().verifier_and_client();
+            let view = FakeMetrics::new(&[&[1, 2]], Some(2)).view();
+            let monitor = monitor(view, verifier, peers);
+            let alarm = |ids: &[MemberId]| {
+                let conflicts = Conflicts {
+                    witnesses: ids.iter().map(|id| (*id, format!("m{id}"))).collect(),
+                    ..Conflicts::default()
+                };
+                monitor.choose_alarm(conflicts, true)
+            };
+            let raised = |name: &str| {
+                Some(Alarm::RolledBack {
+                    witness: name.into(),
+                })
+            };
+            assert_eq!(alarm(&[3]), raised("m3"));
+
+            let removal = Proposal {
+                batches: Vec::new(),
+                leader_events: vec![Event::RemoveMember { member: 3 }],
+            };
+            monitor.state.write(|db| db.apply(&removal)).unwrap();
+            assert_eq!(alarm(&[3]), None);
+            assert_eq!(alarm(&[2, 3]), raised("m2"));
         });
     }
 
