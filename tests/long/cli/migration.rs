@@ -233,7 +233,7 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         (
             200,
             " ".repeat(9 << 20),
-            "responded with 200 OK and a body of more than 8388608 bytes",
+            "its response is larger than 8 MiB",
         ),
         (301, String::new(), "responded with 301"),
         (500, r#"{"message":"IN\nPIECES"}"#.into(), "PIECES"),
