@@ -292,6 +292,17 @@ impl Member {
         copy_dir(copy, &self.data_path);
     }
 
+    /// Starts the stopped member once for each topic, which it creates, and then restores the data that it had before.
+    pub fn roll_back_after_creating(&mut self, topics: &[&str]) {
+        let copy = self.copy_data("older");
+        for topic in topics {
+            self.start_and_wait();
+            self.create_topic(topic);
+            self.kill();
+        }
+        self.restore(&copy);
+    }
+
     /// Prepares a member with the same flags but other ports on this data path, like a clone on
     /// another machine.
     pub fn clone_with_data_path(&self, data_path: &Path) -> Member {

@@ -14,13 +14,7 @@ fn a_member_that_starts_itself_again_does_not_say_that_it_stops() {
         unreachable!()
     };
     member.terminate();
-    let copy = member.copy_data("older");
-    for topic in ["t0", "t1"] {
-        member.start_and_wait();
-        member.create_topic(topic);
-        member.kill();
-    }
-    member.restore(&copy);
+    member.roll_back_after_creating(&["t0", "t1"]);
     let path = member.data_path.with_file_name("notify");
     let inbox = UnixDatagram::bind(&path).unwrap();
     inbox.set_read_timeout(Some(2 * WAIT_TIMEOUT)).unwrap();

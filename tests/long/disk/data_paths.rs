@@ -43,14 +43,8 @@ fn a_member_restored_from_an_older_copy_rejoins_as_a_new_one() {
         .data_path
         .join("orders.diskqueue.000000.dat");
     std::fs::write(&queue, "messages").unwrap();
-    let copy = cluster.members[old].copy_data("older");
-    for number in 0..2 {
-        cluster.members[old].start_and_wait();
-        cluster.members[old].create_topic(&format!("t{number}"));
-        cluster.members[old].kill();
-    }
+    cluster.members[old].roll_back_after_creating(&["t0", "t1"]);
     let old_id = cluster.members[other].status_field("id");
-    cluster.members[old].restore(&copy);
     cluster.members[old].start();
     cluster.wait_ready_supervised();
     assert_eq!(cluster.members[other].status_field("id"), old_id);
@@ -76,13 +70,7 @@ fn a_restored_member_with_its_configuration_in_a_pipe_exits_instead_of_starting_
         unreachable!()
     };
     member.terminate();
-    let copy = member.copy_data("older");
-    for topic in ["t0", "t1"] {
-        member.start_and_wait();
-        member.create_topic(topic);
-        member.kill();
-    }
-    member.restore(&copy);
+    member.roll_back_after_creating(&["t0", "t1"]);
     let pipe = member.data_path.with_file_name("pipe");
     member.shell_prelude = format!("rm -f {0}; mkfifo {0}; {{ : >{0} & }}", pipe.display());
     member.add_flag(&format!("--config={}", pipe.display()));
