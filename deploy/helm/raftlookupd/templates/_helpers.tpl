@@ -77,6 +77,12 @@ The user's labels and annotations, to follow the chart's own labels. Takes `root
 {{- include "raftlookupd.hasExtraEnv" (dict "root" .root "name" (printf "RAFTLOOKUPD_%s" (.flag | upper | replace "-" "_"))) -}}
 {{- end }}
 
+{{/* Not empty if the members get settings that the chart cannot read, and that its own variables would override. */}}
+{{- define "raftlookupd.hasUnseenSettings" -}}
+{{- if .Values.nsqlookupd.extraEnvFrom }}yes{{ end -}}
+{{- include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config") -}}
+{{- end }}
+
 {{/*
 The members' --peer-allow, or nothing if something else guards the peer port. The default is here and not in values.yaml,
 because `helm upgrade --reuse-values` lacks new values.
@@ -97,7 +103,7 @@ because `helm upgrade --reuse-values` lacks new values.
 {{- if not $lookupd.networkPolicy.enabled -}}
 {{- fail "nothing guards the members' peer port, because nsqlookupd.networkPolicy.enabled is false: set nsqlookupd.peerAllow to the networks of the members' pods. A new cluster can set nsqlookupd.secrets.cluster instead" -}}
 {{- end -}}
-{{- if or $lookupd.extraEnvFrom (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config")) -}}
+{{- if include "raftlookupd.hasUnseenSettings" . -}}
 {{- fail "the chart's default for the peer port would override an allow-list in nsqlookupd.extraEnvFrom or in a configuration file: set nsqlookupd.peerAllow to the networks of the members' pods, or to [0.0.0.0/0, ::/0] to rely on the network policy" -}}
 {{- end -}}
 0.0.0.0/0,::/0

@@ -140,7 +140,7 @@ spec:
             {{- end }}
             {{- /* Also "on", which is not the default of the images up to 0.16.1, unless it could override a user's "off". */}}
             {{- $isOff := eq (toString $lookupd.repairChannels) "false" }}
-            {{- $hasUnseenSettings := or $lookupd.extraEnvFrom (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config")) }}
+            {{- $hasUnseenSettings := include "raftlookupd.hasUnseenSettings" . }}
             {{- if and (or $isOff (not $hasUnseenSettings)) (not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_REPAIR_CHANNELS"))) }}
             - name: RAFTLOOKUPD_REPAIR_CHANNELS
               value: {{ $isOff | ternary "off" "on" | quote }}
