@@ -66,6 +66,12 @@ impl Inventory {
         union
     }
 
+    /// Adds a topic with these channels. The names must be valid.
+    fn add_topic(&mut self, topic: String, channels: Vec<String>) {
+        let contents = self.topics.entry(topic).or_default();
+        contents.channels.extend(channels);
+    }
+
     /// Adds an nsqd to its topics. A topic that is not listed was deleted between the requests.
     pub(crate) fn add_nsqd(&mut self, node: ListedNsqd) {
         for (index, name) in node.topics.iter().enumerate() {

@@ -53,7 +53,8 @@ async fn fetch_union(client_args: &ClientArgs, from: &[Address]) -> Result<Inven
     Ok(Inventory::union(&inventories))
 }
 
-/// The limit of topics and channels in one registry. All of them are held in memory.
+/// The limit of topics and channels in a registry that is read topic by topic, where no response's size limits them.
+/// All of them are held in memory.
 const MAX_NAMES: usize = 5_000_000;
 
 /// How many invalid names are shown.
@@ -77,16 +78,10 @@ pub(crate) async fn fetch_inventory(
     // Producers first: the lists that are read later contain whatever they have registered.
     let nodes = lookupd.nodes().await?;
     let mut invalid = InvalidNames::default();
-    let mut names = match lookupd.names().await {
-        Some(names) => names.topics,
+    let mut inventory = match lookupd.names().await {
+        Some(names) => invalid.collect_valid(names.topics),
         None => fetch_topic_by_topic(lookupd, name, &mut invalid).await?,
     };
-    let mut inventory = Inventory::default();
-    for topic in invalid.filter_valid(names.keys().cloned().collect()) {
-        let channels = invalid.filter_valid(names.remove(&topic).unwrap_or_default());
-        let contents = inventory.topics.entry(topic).or_default();
-        contents.channels.extend(channels);
-    }
     for node in nodes.producers {
         inventory.add_nsqd(node);
     }
@@ -99,9 +94,9 @@ async fn fetch_topic_by_topic(
     lookupd: &LookupdClient,
     name: &str,
     invalid: &mut InvalidNames,
-) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+) -> Result<Inventory, CliError> {
     let topics = BTreeSet::from_iter(invalid.filter_valid(lookupd.topics().await?.topics));
-    let mut names = BTreeMap::new();
+    let mut inventory = Inventory::default();
     let mut name_count = topics.len();
     let mut progress = Progress::new(format!("reading {name}, topics"), topics.len());
     let read = |topic: String| {
@@ -119,42 +114,56 @@ async fn fetch_topic_by_topic(
             let reason = format!("{name}: more than {MAX_NAMES} topics and channels");
             return Err(CliError::other(reason));
         }
-        names.insert(topic, channels);
+        inventory.add_topic(topic, channels);
         progress.increment();
         Ok(())
     })
     .await?;
-    Ok(names)
+    Ok(inventory)
 }
 
 /// Reads the topics and channels in a backup. Its nsqds and tombstones are out of date, so they are left out.
 pub(crate) fn read_backup(file: &Path) -> Result<Inventory, CliError> {
     let db = load_registry(file)?;
-    let mut inventory = Inventory::default();
     let mut invalid = InvalidNames::default();
-    for topic in invalid.filter_valid(db.topics().map(String::from).collect()) {
-        let channels = db.channels(&topic).into_iter().flatten();
-        let channels = invalid.filter_valid(channels.map(String::from).collect());
-        let contents = inventory.topics.entry(topic).or_default();
-        contents.channels.extend(channels);
-    }
+    let inventory = invalid.collect_valid(db.topics().map(|topic| {
+        let channels = db.channels(topic).into_iter().flatten();
+        (topic.into(), channels.map(String::from).collect())
+    }));
     invalid.report("the backup");
     Ok(inventory)
 }
 
 impl InvalidNames {
-    /// Returns the valid names, and records the invalid ones.
+    /// Makes an inventory of the valid topics with their valid channels.
+    fn collect_valid(
+        &mut self,
+        topics: impl IntoIterator<Item = (String, Vec<String>)>,
+    ) -> Inventory {
+        let mut inventory = Inventory::default();
+        for (topic, channels) in topics {
+            if self.check(&topic) {
+                inventory.add_topic(topic, self.filter_valid(channels));
+            }
+        }
+        inventory
+    }
+
     fn filter_valid(&mut self, names: Vec<String>) -> Vec<String> {
-        let (valid, invalid): (Vec<String>, Vec<String>) = names
-            .into_iter()
-            .partition(|name| is_valid_name(name.as_bytes()));
-        self.count += invalid.len();
-        let free_slots = MAX_INVALID_EXAMPLES.saturating_sub(self.examples.len());
-        for name in invalid.iter().take(free_slots) {
+        names.into_iter().filter(|name| self.check(name)).collect()
+    }
+
+    /// Returns whether the name is valid, and records it if it is not.
+    fn check(&mut self, name: &str) -> bool {
+        if is_valid_name(name.as_bytes()) {
+            return true;
+        }
+        self.count += 1;
+        if self.examples.len() < MAX_INVALID_EXAMPLES {
             let start: String = name.chars().take(MAX_EXAMPLE_CHARS).collect();
             self.examples.push(format!("{start:?}"));
         }
-        valid
+        false
     }
 
     fn report(&self, name: &str) {
@@ -183,5 +192,16 @@ mod tests {
         assert_eq!(invalid.examples[2].chars().count(), 64 + 2);
         invalid.filter_valid(vec!["*".into(); 100]);
         assert_eq!((invalid.count, invalid.examples.len()), (103, 10));
+    }
+
+    #[test]
+    fn an_invalid_topic_is_skipped_with_its_channels() {
+        let mut invalid = InvalidNames::default();
+        let channels = || vec!["billing".to_string(), "c d".to_string()];
+        let topics = ["orders", "*"].map(|topic| (topic.to_string(), channels()));
+        let mut expected = Inventory::default();
+        expected.add_topic("orders".into(), vec!["billing".into()]);
+        assert_eq!(invalid.collect_valid(topics), expected);
+        assert_eq!(invalid.examples, [r#""c d""#, r#""*""#]);
     }
 }
