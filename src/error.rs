@@ -181,6 +181,8 @@ pub enum FailureKind {
     AccessDenied,
     /// The member accepts the request only from its own machine. Another member may accept it.
     OwnMachineOnly,
+    /// A response is larger than the command accepts.
+    TooLarge,
     /// The disk or memory of a member is almost full.
     NoSpace,
     /// The outcome is unknown: the change may have been made.
@@ -197,6 +199,7 @@ impl FailureKind {
             FailureKind::Other
             | FailureKind::AccessDenied
             | FailureKind::OwnMachineOnly
+            | FailureKind::TooLarge
             | FailureKind::NoSpace
             | FailureKind::RateLimited
             | FailureKind::OutcomeUnknown => 1,

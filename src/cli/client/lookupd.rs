@@ -101,7 +101,10 @@ impl LookupdClient {
                     CliError::other(STALE_ADVICE).context(&self.name)
                 }
                 // These errors already name the endpoint.
-                (_, FailureKind::Unreachable | FailureKind::WrongServer) => error,
+                (
+                    _,
+                    FailureKind::Unreachable | FailureKind::WrongServer | FailureKind::TooLarge,
+                ) => error,
                 _ => error.context(&self.name),
             })
     }

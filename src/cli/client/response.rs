@@ -125,9 +125,10 @@ pub(super) fn classify_request_error(method: &Method, error: &RequestError) -> C
         RequestError::ResponseLost(_) => kind_after_sending(method),
         RequestError::BodyTooLarge(_, limit) => {
             let limit = limit >> 20;
-            return CliError::other(format!(
+            let reason = format!(
                 "its response is larger than {limit} MiB, which is the limit of this command"
-            ));
+            );
+            return CliError::new(FailureKind::TooLarge, reason);
         }
     };
     CliError::new(kind, error.to_string())
@@ -148,7 +149,7 @@ pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
     // An endpoint that has refused, or whose response was too large, has responded, whatever the others have done.
     let responded = kinds
         .clone()
-        .find(|kind| matches!(kind, FailureKind::OwnMachineOnly | FailureKind::Other));
+        .find(|kind| matches!(kind, FailureKind::OwnMachineOnly | FailureKind::TooLarge));
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
     let kind = common_kind

@@ -245,6 +245,7 @@ fn an_invalid_response_from_a_source_changes_nothing() {
         let output = run("import", &url(source), &url(new.http_port), &[]).expect_stderr(1, text);
         assert_contains(&output.stderr, &format!("raftlookupd: {}: ", url(source)));
         assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+        assert_eq!(output.stderr.matches(&url(source)).count(), 1, "{output:?}");
         assert!(output.stderr.len() < 500, "{output:?}");
         assert_eq!(output.stdout, "");
     }
