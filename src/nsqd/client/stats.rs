@@ -155,8 +155,12 @@ impl TopicStats {
 
     /// Whether more messages wait than this process has received, so that some have come from its disk.
     pub(crate) fn has_backlog_from_disk(&self) -> bool {
-        self.message_count
-            .is_some_and(|received| self.messages().at_least > received)
+        // nsqd counts the messages of an MPUB only after it has queued them all, so the count alone can also lag at an
+        // nsqd that has nothing on disk.
+        self.backend_depth > 0
+            && self
+                .message_count
+                .is_some_and(|received| self.messages().at_least > received)
     }
 
     pub(crate) fn has_channel(&self, name: &str) -> bool {
@@ -230,6 +234,24 @@ mod tests {
         );
         let stats = NsqdStats::parse(json.as_bytes(), None).unwrap();
         assert!(stats.topic("orders").is_none() && !stats.topics[0].has_channel("billing"));
+    }
+
+    #[test]
+    fn messages_in_memory_that_are_not_counted_yet_are_no_backlog_from_disk() {
+        for (depth, backend_depth, received, expected) in [
+            (100, 100, 0, true),
+            (130, 100, 30, true),
+            // In the middle of an MPUB.
+            (130, 0, 100, false),
+            // The queue in memory has overflowed.
+            (130, 30, 130, false),
+        ] {
+            let json = format!(
+                r#"{{"topic_name":"t","depth":{depth},"backend_depth":{backend_depth},"message_count":{received},"channels":[]}}"#
+            );
+            let topic: TopicStats = serde_json::from_str(&json).unwrap();
+            assert_eq!(topic.has_backlog_from_disk(), expected, "{json}");
+        }
     }
 
     #[test]

@@ -107,6 +107,7 @@ impl Topic {
         let channels = Vec::from_iter(self.channels.iter().map(channel));
         json!({
             "topic_name": name, "depth": self.depth, "paused": self.paused, "channels": channels,
+            "backend_depth": self.depth.min(self.accepted_before_restart),
             "message_count": self.accepted - self.accepted_before_restart,
         })
     }
