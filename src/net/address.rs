@@ -1,6 +1,6 @@
-//! Splits, joins and validates addresses of the form `host:port`. PURE.
+//! Splits, joins, compares and validates addresses of the form `host:port`. PURE.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 pub(crate) use raftlookupd_raft::loopback::{is_loopback, is_loopback_address, is_loopback_host};
 
@@ -17,6 +17,12 @@ pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static st
         None if host.contains(':') => Err("too many colons in address"),
         None => Ok((host, port)),
     }
+}
+
+/// Whether an accepted connection comes from loopback, or from the address that it was made to. No other machine can
+/// make such a connection.
+pub(crate) fn is_same_machine(source: SocketAddr, destination: Option<SocketAddr>) -> bool {
+    is_loopback(source.ip()) || destination.is_some_and(|address| address.ip() == source.ip())
 }
 
 /// The port of a valid `host:port`.
@@ -155,6 +161,23 @@ mod tests {
             "a=h:1",
         ] {
             assert!(check_host_port(address).is_err(), "{address}");
+        }
+    }
+
+    #[test]
+    fn a_connection_from_loopback_or_from_its_destination_is_on_one_machine() {
+        for (source, destination, expected) in [
+            ("127.0.0.1", None, true),
+            ("10.0.0.1", Some("10.0.0.1"), true),
+            ("::ffff:10.0.0.1", Some("::ffff:10.0.0.1"), true),
+            ("10.0.0.2", Some("10.0.0.1"), false),
+            ("10.0.0.2", Some("127.0.0.1"), false),
+            ("10.0.0.1", None, false),
+        ] {
+            let with_port = |ip: &str, port| SocketAddr::new(ip.parse().unwrap(), port);
+            let destination = destination.map(|ip| with_port(ip, 4161));
+            let found = is_same_machine(with_port(source, 50_000), destination);
+            assert_eq!(found, expected, "from {source} to {destination:?}");
         }
     }
 }

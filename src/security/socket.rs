@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::server::TlsStream;
 
-use crate::net::address::split_host_port;
+use crate::net::address::{is_same_machine, split_host_port};
 use crate::security::handshake::{accept, explain_handshake_error, explain_tls_error};
 use crate::security::tls::{PeerTlsConfig, ServerTlsConfig};
 
@@ -121,12 +121,10 @@ pub(crate) fn log_failed_handshake(remote: SocketAddr, error: &io::Error, messag
     }
 }
 
-/// Whether an accepted connection comes from a loopback address, or from the address that it was made to.
+/// Whether the client of an accepted connection is on [the same machine](is_same_machine).
 pub(crate) fn is_from_this_machine(stream: &TcpStream) -> bool {
-    let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
-        return false;
-    };
-    peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
+    let source = stream.peer_addr();
+    source.is_ok_and(|source| is_same_machine(source, stream.local_addr().ok()))
 }
 
 /// Mutual TLS between members, with the current certificate.

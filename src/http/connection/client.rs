@@ -3,7 +3,7 @@
 //! hyper does not read from the connection during that time, because a client may close its sending side after the
 //! request and still read the response.
 
-use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::net::{Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::Grant;
 use crate::http::error::HttpError;
+use crate::net::address::is_same_machine;
 
 /// Delay before the next check if the socket became ready for another reason, such as the next request.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -76,7 +77,7 @@ impl ClientSocket {
     pub(in crate::http) fn is_on_this_machine(&self) -> bool {
         let stream = self.connection.stream.upgrade();
         let destination = stream.and_then(|stream| stream.local_addr().ok());
-        is_same_machine(self.remote().ip(), destination.map(|address| address.ip()))
+        is_same_machine(self.remote(), destination)
     }
 
     pub(in crate::http) fn stall(&self) -> &Arc<WriteStall> {
@@ -159,12 +160,6 @@ impl<S: Sync> FromRequestParts<S> for ClientSocket {
     }
 }
 
-/// Whether a connection stays on one machine. A connection to any address of the same machine comes from that address.
-fn is_same_machine(source: IpAddr, destination: Option<IpAddr>) -> bool {
-    let source = source.to_canonical();
-    source.is_loopback() || destination.is_some_and(|address| address.to_canonical() == source)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -193,22 +188,6 @@ mod tests {
         peer.shutdown().await.unwrap();
         with_timeout(client.read_closed()).await;
         assert!(is_pending(client.disconnected()).await, "it may still read");
-    }
-
-    #[test]
-    fn a_connection_from_loopback_or_from_its_destination_is_on_one_machine() {
-        for (source, destination, expected) in [
-            ("127.0.0.1", None, true),
-            ("10.0.0.1", Some("10.0.0.1"), true),
-            ("::ffff:10.0.0.1", Some("::ffff:10.0.0.1"), true),
-            ("10.0.0.2", Some("10.0.0.1"), false),
-            ("10.0.0.2", Some("127.0.0.1"), false),
-            ("10.0.0.1", None, false),
-        ] {
-            let destination = destination.map(|address| address.parse().unwrap());
-            let found = is_same_machine(source.parse().unwrap(), destination);
-            assert_eq!(found, expected, "from {source} to {destination:?}");
-        }
     }
 
     #[tokio::test]
