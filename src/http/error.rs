@@ -104,7 +104,8 @@ impl HttpError {
             ),
             HttpError::OwnMachineOnly => Some(
                 "only programs on the member's own machine may do this, because the member has no --auth-file: run the \
-                 command on a member's machine, or give the members an auth file and use a token"
+                 command on a member's machine, with that member in --endpoints, or give the members an \
+                 auth file and use a token"
                     .into(),
             ),
             _ => None,
