@@ -89,6 +89,29 @@ fn repairs_are_on_unless_turned_off() {
 }
 
 #[test]
+fn the_fast_start_is_set_once_wherever_the_members_may_wait_for_commits() {
+    if !has_helm() {
+        return;
+    }
+    for (values, count) in [
+        ("nsqdAck=receipt", 0),
+        ("extraArgs={--nsqd-ack=commit}", 1),
+        ("extraEnv[0].name=RAFTLOOKUPD_NSQD_ACK", 1),
+        (
+            "nsqdAck=commit,nsqlookupd.extraEnv[0].name=RAFTLOOKUPD_FAST_NSQD_START",
+            1,
+        ),
+    ] {
+        let rendered = render(&format!("--set=nsqlookupd.{values}")).concat();
+        assert_eq!(
+            rendered.matches("FAST_NSQD_START").count(),
+            count,
+            "{values}"
+        );
+    }
+}
+
+#[test]
 fn the_peer_port_is_guarded_without_widening_a_list() {
     if !has_helm() {
         return;

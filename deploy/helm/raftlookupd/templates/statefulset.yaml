@@ -134,7 +134,8 @@ spec:
             - name: RAFTLOOKUPD_NSQD_ACK
               value: {{ . | quote }}
             {{- end }}
-            {{- if eq (toString $lookupd.nsqdAck) "commit" }}
+            {{- $mayCommit := or (eq (toString $lookupd.nsqdAck) "commit") (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "nsqd-ack")) }}
+            {{- if and $mayCommit (not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_FAST_NSQD_START"))) }}
             - name: RAFTLOOKUPD_FAST_NSQD_START
               value: "on"
             {{- end }}
