@@ -45,7 +45,7 @@ pub(super) fn peer_listen_address<'a>(
     if let Some(address) = &config.peer_address {
         return Ok(Some(address));
     }
-    // A member that began among others needs --initial-cluster only at its first start.
+    // A member that began among others must not be cut off from them because its --initial-cluster was left out.
     let dir = &data_path.preferred;
     let is_alone = config.initial_cluster.is_none()
         && raftlookupd_raft::is_single_member(dir)
