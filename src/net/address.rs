@@ -22,7 +22,9 @@ pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static st
 /// Whether an accepted connection comes from loopback, or from the address that it was made to. No other machine can
 /// make such a connection.
 pub(crate) fn is_same_machine(source: SocketAddr, destination: Option<SocketAddr>) -> bool {
-    is_loopback(source.ip()) || destination.is_some_and(|address| address.ip() == source.ip())
+    // A socket that listens on both families has IPv4-mapped addresses, which the caller may already have converted.
+    let source = source.ip().to_canonical();
+    source.is_loopback() || destination.is_some_and(|address| address.ip().to_canonical() == source)
 }
 
 /// The port of a valid `host:port`.
@@ -170,6 +172,7 @@ mod tests {
             ("127.0.0.1", None, true),
             ("10.0.0.1", Some("10.0.0.1"), true),
             ("::ffff:10.0.0.1", Some("::ffff:10.0.0.1"), true),
+            ("10.0.0.1", Some("::ffff:10.0.0.1"), true),
             ("10.0.0.2", Some("10.0.0.1"), false),
             ("10.0.0.2", Some("127.0.0.1"), false),
             ("10.0.0.1", None, false),
