@@ -13,7 +13,8 @@
 //!
 //! A client reconnects as soon as it has its last response, which is before the member sees the close. So a connection that is
 //! known to be *closing*, from `Connection: close`, does not count towards the limit per client, up to as many as the limit
-//! itself. A client that closes without saying so can still be refused at exactly its limit.
+//! itself. A client that closes without saying so can still be refused at exactly its limit. In step 3, a few closing
+//! connections do not count either, because the client can even reconnect before the member has marked them as idle.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,6 +26,10 @@ const IPV6_PREFIX_MASK: u128 = !0 << 64;
 
 /// Time for a TLS handshake and the first request, even over a slow network.
 const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// How many closing connections of a client are excused when it competes with unused connections. Each worker that is
+/// interrupted right after it has written a response leaves one behind.
+const MAX_EXCUSED_AT_FULL_PORT: usize = 8;
 
 /// The connections of all clients. `T` is a handle that closes a connection.
 #[derive(Debug)]
@@ -120,9 +125,7 @@ impl<T> FairShare<T> {
         now: Instant,
     ) -> AdmitDecision<T> {
         let own = self.usage_of(client);
-        // The excuse is bounded, because a client can put off the close by not reading.
-        let closing = self.closing.count(client).min(self.max_per_client);
-        if own.connections.saturating_sub(closing) >= self.max_per_client {
+        if self.counted_connections(own, self.max_per_client) >= self.max_per_client {
             let longest = self.idle.longest_of(self.used.ids(client));
             return self
                 .close_idle(longest)
@@ -201,7 +204,8 @@ impl<T> FairShare<T> {
 
     /// Whether the oldest unused connection of `client` may be evicted for a new connection of `other`.
     fn may_evict_unused(&self, client: IpAddr, other: ClientUsage, now: Instant) -> bool {
-        let has_more = other.connections < self.usage_of(client).connections;
+        let counted = self.counted_connections(other, MAX_EXCUSED_AT_FULL_PORT);
+        let has_more = counted < self.usage_of(client).connections;
         client != other.client && (has_more || self.has_overdue_request(client, now))
     }
 
@@ -287,6 +291,13 @@ impl<T> FairShare<T> {
             client,
             connections: self.unused.count(client) + self.used.count(client),
         }
+    }
+
+    /// The connections that count against a client which opens another: all but a bounded number of closing ones. The
+    /// excuse is bounded, because a client can put off the close by not reading.
+    fn counted_connections(&self, own: ClientUsage, max_excused: usize) -> usize {
+        let excused = self.closing.count(own.client).min(max_excused);
+        own.connections.saturating_sub(excused)
     }
 }
 
@@ -639,6 +650,26 @@ mod tests {
         let almost = now + FIRST_REQUEST_GRACE_PERIOD - Duration::from_millis(1);
         assert_eq!(admit(almost), refuse(1, 2));
         assert_eq!(admit(now + FIRST_REQUEST_GRACE_PERIOD), evict(2, 2, 1));
+    }
+
+    #[test]
+    fn only_a_few_closing_connections_are_excused_at_a_full_port() {
+        let now = Instant::now();
+        for own in 1..=MAX_EXCUSED_AT_FULL_PORT + 1 {
+            let connections = [used(&vec![1; own]), vec![(2, false)]].concat();
+            let mut fair_share = full_fair_share(&connections, now);
+            // A request in progress is not excused.
+            (1..own).for_each(|id| fair_share.mark_closing(ip(1), id as u64));
+            assert_eq!(fair_share.admit(ip(1), (1, 99), now), refuse(1, own));
+
+            fair_share.mark_closing(ip(1), 0);
+            let expected = if own <= MAX_EXCUSED_AT_FULL_PORT {
+                evict(2, own, 1)
+            } else {
+                refuse(1, own)
+            };
+            assert_eq!(fair_share.admit(ip(1), (1, 99), now), expected);
+        }
     }
 
     #[test]
