@@ -13,8 +13,8 @@
 //!
 //! A client reconnects as soon as it has its last response, which is before the member sees the close. So a connection that is
 //! known to be *closing*, from `Connection: close`, does not count towards the limit per client, up to as many as the limit
-//! itself. A client that closes without saying so can still be refused at exactly its limit. In step 3, a few closing
-//! connections do not count either, because the client can even reconnect before the member has marked them as idle.
+//! itself. A client that closes without saying so can still be refused at exactly its limit. Step 3 also excuses a few closing
+//! connections of the connecting client: step 1 would close them, but the client can reconnect before they are marked as idle.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,9 +27,9 @@ const IPV6_PREFIX_MASK: u128 = !0 << 64;
 /// Time for a TLS handshake and the first request, even over a slow network.
 const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How many closing connections of a client are excused when it competes with unused connections. Each worker that is
-/// interrupted right after it has written a response leaves one behind.
-const MAX_EXCUSED_AT_FULL_PORT: usize = 8;
+/// How many closing connections of the connecting client step 3 excuses. A worker thread that is preempted after writing a
+/// response has not marked that connection as idle yet, and a member has at most this many workers (`MAX_MEMBER_WORKERS`).
+const MAX_EXCUSED_CLOSING: usize = 8;
 
 /// The connections of all clients. `T` is a handle that closes a connection.
 #[derive(Debug)]
@@ -202,11 +202,11 @@ impl<T> FairShare<T> {
         })
     }
 
-    /// Whether the oldest unused connection of `client` may be evicted for a new connection of `other`.
-    fn may_evict_unused(&self, client: IpAddr, other: ClientUsage, now: Instant) -> bool {
-        let counted = self.counted_connections(other, MAX_EXCUSED_AT_FULL_PORT);
-        let has_more = counted < self.usage_of(client).connections;
-        client != other.client && (has_more || self.has_overdue_request(client, now))
+    /// Whether the oldest unused connection of `owner` may be evicted for a new connection of `newcomer`.
+    fn may_evict_unused(&self, owner: IpAddr, newcomer: ClientUsage, now: Instant) -> bool {
+        let counted = self.counted_connections(newcomer, MAX_EXCUSED_CLOSING);
+        let has_more = counted < self.usage_of(owner).connections;
+        owner != newcomer.client && (has_more || self.has_overdue_request(owner, now))
     }
 
     /// Whether the oldest unused connection of a client has had the time to send a request.
@@ -293,8 +293,8 @@ impl<T> FairShare<T> {
         }
     }
 
-    /// The connections that count against a client which opens another: all but a bounded number of closing ones. The
-    /// excuse is bounded, because a client can put off the close by not reading.
+    /// The connections that count against a client which opens another: all but `max_excused` closing ones. That number
+    /// is limited, because a client can delay the close by not reading.
     fn counted_connections(&self, own: ClientUsage, max_excused: usize) -> usize {
         let excused = self.closing.count(own.client).min(max_excused);
         own.connections.saturating_sub(excused)
@@ -655,15 +655,15 @@ mod tests {
     #[test]
     fn only_a_few_closing_connections_are_excused_at_a_full_port() {
         let now = Instant::now();
-        for own in 1..=MAX_EXCUSED_AT_FULL_PORT + 1 {
+        for own in 1..=MAX_EXCUSED_CLOSING + 1 {
             let connections = [used(&vec![1; own]), vec![(2, false)]].concat();
             let mut fair_share = full_fair_share(&connections, now);
-            // A request in progress is not excused.
+            // Connection 0 still has a request in progress, so it counts.
             (1..own).for_each(|id| fair_share.mark_closing(ip(1), id as u64));
             assert_eq!(fair_share.admit(ip(1), (1, 99), now), refuse(1, own));
 
             fair_share.mark_closing(ip(1), 0);
-            let expected = if own <= MAX_EXCUSED_AT_FULL_PORT {
+            let expected = if own <= MAX_EXCUSED_CLOSING {
                 evict(2, own, 1)
             } else {
                 refuse(1, own)
