@@ -49,6 +49,9 @@ pub(crate) struct ChannelStats {
     in_flight_count: u64,
     #[serde(default)]
     deferred_count: u64,
+    /// How many messages it has received since the nsqd started.
+    #[serde(default, deserialize_with = "or_none")]
+    message_count: Option<u64>,
     client_count: Option<u64>,
     /// Old versions of nsqd send this list instead of the count.
     clients: Option<Vec<IgnoredAny>>,
@@ -148,6 +151,13 @@ impl MessageCount {
 }
 
 impl TopicStats {
+    /// Whether any channel has received a message. The topic's own count cannot tell, because nsqd reads it later than
+    /// the depth, while publishers go on. The counts begin again at a restart, but the depths stay.
+    pub(crate) fn has_passed_messages_on(&self) -> bool {
+        let mut channels = self.channels.iter();
+        channels.any(|channel| channel.message_count > Some(0) || channel.messages().at_least > 0)
+    }
+
     /// The messages that wait in the topic itself.
     pub(crate) fn messages(&self) -> MessageCount {
         MessageCount::from_depths(self.depth, self.backend_depth)
@@ -251,6 +261,20 @@ mod tests {
             );
             let topic: TopicStats = serde_json::from_str(&json).unwrap();
             assert_eq!(topic.has_backlog_from_disk(), expected, "{json}");
+        }
+    }
+
+    #[test]
+    fn only_the_channels_show_whether_a_topic_has_passed_messages_on() {
+        for (depth, received, expected) in [(0, 0, false), (0, 1, true), (1, 0, true)] {
+            let channel =
+                format!(r#"{{"channel_name":"c","depth":{depth},"message_count":{received}}}"#);
+            // The topic has received more messages than its depth shows.
+            let json = format!(
+                r#"{{"topic_name":"t","depth":7,"message_count":9,"channels":[{channel}]}}"#
+            );
+            let topic: TopicStats = serde_json::from_str(&json).unwrap();
+            assert_eq!(topic.has_passed_messages_on(), expected, "{json}");
         }
     }
 

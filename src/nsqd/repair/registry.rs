@@ -74,6 +74,11 @@ pub(super) fn is_listed(environment: &impl Environment, topic: &str, channel: &s
     environment.read_registry(|db| db.shared_key(topic, Some(channel)).is_some()) == Some(true)
 }
 
+/// Whether the registry shows a session of an nsqd at any member.
+pub(super) fn is_connected(environment: &impl Environment, nsqd: &ProducerId) -> bool {
+    environment.read_registry(|db| db.members_of(nsqd).is_empty()) == Some(false)
+}
+
 /// Whether every nsqd with the topic should have the channel. A declaration outlasts the channel's deletion.
 pub(super) fn is_gap_channel(environment: &impl Environment, topic: &str, channel: &str) -> bool {
     is_listed(environment, topic, channel)

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::ChannelRepair;
 use super::environment::Environment;
 use super::registry::{
-    NoChannelList, durable_channels, has_single_undeclared_channel, is_gap_channel, is_listed,
+    NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
+    is_listed,
 };
 use super::rules::{RegistryChannels, TopicHistory, plan_channels};
 use super::scheduler::{PriorListing, Task, TaskResult, Time, Visit, VisitResult};
@@ -141,6 +142,11 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(TaskResult::NoRoom);
         }
         let environment = &self.repair.environment;
+        // This data path may be a copy, which must not touch the nsqds of its original.
+        let is_stored_note = self.visit.key.session().is_none();
+        if is_stored_note && !is_connected(environment, &self.visit.target.producer_id()) {
+            return Ok(TaskResult::Postponed);
+        }
         let Some(listed) = self.listed_channels(task).await else {
             self.list_locally(task);
             return Ok(TaskResult::NoRegistry);
@@ -159,6 +165,18 @@ impl<E: Environment> Visitor<'_, E> {
         let Some(stats) = response.topic(&task.topic) else {
             return Ok(TaskResult::Done);
         };
+        // Somebody has unpaused the topic since the repair began, so a present pause is probably an operator's.
+        if is_stored_note && stats.has_passed_messages_on() {
+            if stats.paused {
+                tracing::warn!(
+                    nsqd = self.visit.target.nsqd.address(),
+                    topic = &*task.topic,
+                    "leaving a topic paused, because messages have flowed since its interrupted repair; unpause it \
+                     if nobody has paused it on purpose"
+                );
+            }
+            return Ok(TaskResult::Done);
+        }
         // The nsqd may have taken seconds, so the registry is read only now.
         let lacking: Vec<&Arc<str>> = task
             .gap

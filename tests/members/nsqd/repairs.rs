@@ -202,6 +202,7 @@ fn a_member_that_is_killed_during_a_pause_finishes_the_repair_after_its_restart(
     nsqd.intercept(|_, _| None);
     assert_eq!(nsqd.depths(), "orders=5 (paused)");
     member.start_and_wait();
+    nsqd.reconnect(&member);
     wait_until("the note is dropped", || !notes.exists());
     assert_eq!(nsqd.depths(), REPAIRED);
 }

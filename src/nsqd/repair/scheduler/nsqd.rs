@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// How long after its timeout a pause may still arrive.
 const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The note of an nsqd that never responds again is dropped after this time.
+/// The note of an nsqd that never responds or connects again is dropped after this time.
 const PAUSE_NOTE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
 /// What a stored note has beside its [`Target`], with the longest name of a topic.
@@ -131,7 +131,7 @@ pub(crate) struct Task {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TaskResult {
     Done,
-    /// No quorum has confirmed what the topic needs.
+    /// No quorum has confirmed what the topic needs, or the nsqd of a stored note is not connected.
     Postponed,
     /// The registry has not loaded, so the topic has not been looked at.
     NoRegistry,
@@ -347,7 +347,8 @@ impl Nsqd {
         }
         if let Some(pause) = self.pauses.get_mut(topic) {
             pause.due_at = now + POSTPONE_DELAY;
-            if result == TaskResult::Done && task.started_at >= pause.watch_until {
+            let is_finished = result == TaskResult::Done && task.started_at >= pause.watch_until;
+            if is_finished || now >= pause.expires_at {
                 self.pauses.remove(topic);
             }
         }

@@ -405,11 +405,53 @@ async fn the_next_process_finishes_a_repair_that_was_killed_at_any_moment() {
         world.run_for(millis).await;
         world.restart_member(0, Duration::from_millis(500)).await;
         world.run_for(2_000).await;
-        // The nsqd has not reconnected yet.
-        assert!(!world.state().nsqds[nsqd].topics["orders"].paused);
         world.connect_to(nsqd, 0);
-        world.run_for(2_000).await;
+        world.run_for(3_000).await;
         assert_no_message_is_missed(&world, nsqd);
+    }
+}
+
+/// Kills the first member while it has paused the topic of a new nsqd, and keeps it down for this time.
+async fn kill_during_pause(world: &World, downtime: Duration) -> usize {
+    let nsqd = start_bare_nsqd(world, Fault::None);
+    while !world.state().nsqds[nsqd].topics["orders"].paused {
+        world.run_for(1).await;
+    }
+    world.restart_member(0, downtime).await;
+    nsqd
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_note_waits_for_its_nsqd_to_connect_but_not_for_ever() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = kill_during_pause(&world, Duration::ZERO).await;
+    take_requests(&world, nsqd);
+    world.run_for(20_000).await;
+    assert_eq!(world.state().disks[0].notes.len(), 1);
+    tokio::time::advance(Duration::from_secs(7 * 86_400)).await;
+    world.run_for(5_000).await;
+    assert!(world.state().disks[0].notes.is_empty());
+    assert_eq!(take_requests(&world, nsqd), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_note_does_not_end_a_pause_after_which_messages_have_flowed() {
+    for restarts in [false, true] {
+        let world = World::start(0, REGISTRY);
+        let nsqd = kill_during_pause(&world, Duration::from_secs(10)).await;
+        {
+            let nsqd = &mut world.state().nsqds[nsqd];
+            nsqd.create_topic("orders", &["billing", "shipping"]);
+            nsqd.set_paused("orders", false).unwrap();
+            nsqd.set_paused("orders", true).unwrap();
+            if restarts {
+                nsqd.restart();
+            }
+        }
+        world.connect(nsqd);
+        world.run_for(20_000).await;
+        assert!(world.state().nsqds[nsqd].topics["orders"].paused);
+        assert!(world.state().disks[0].notes.is_empty());
     }
 }
 
