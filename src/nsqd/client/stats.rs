@@ -163,8 +163,13 @@ impl TopicStats {
         MessageCount::from_depths(self.depth, self.backend_depth)
     }
 
+    /// Whether messages wait, and this process has received them all.
+    pub(crate) fn has_only_new_messages(&self) -> bool {
+        self.messages().at_least > 0 && !self.has_backlog_from_disk()
+    }
+
     /// Whether more messages wait than this process has received, so that some have come from its disk.
-    pub(crate) fn has_backlog_from_disk(&self) -> bool {
+    fn has_backlog_from_disk(&self) -> bool {
         // nsqd counts the messages of an MPUB only after it has queued them all, so the count alone can also lag at an
         // nsqd that has nothing on disk.
         self.backend_depth > 0

@@ -122,10 +122,9 @@ pub(super) fn plan_channels(
         _ if !stats.channels.is_empty() => false,
         // An earlier plan has failed before its pause.
         _ if task.paused_for_undeclared => true,
-        // An operator may have deleted the channel at the nsqd, so that the messages wait for its successor. If the
-        // channel was not deleted, its consumer gets them anyway. That is not true of several channels, so those are
-        // created even over such a backlog.
-        _ if *is_single_and_undeclared && stats.has_backlog_from_disk() => false,
+        // The topic may have come from disk, and an operator may have deleted the channel there. If the channel was not
+        // deleted, its consumer gets all messages anyway. That is not true of several channels, so those are created.
+        _ if *is_single_and_undeclared && !stats.has_only_new_messages() => false,
         // The nsqd would have got them all if it had asked.
         TopicHistory::New => true,
         // A new process may have lost its disk. At an old one, an operator may have deleted the last channel, so that the

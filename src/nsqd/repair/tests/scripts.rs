@@ -173,6 +173,24 @@ async fn only_a_single_undeclared_channel_is_not_created_over_a_backlog_from_dis
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_empty_topic_gets_its_only_channel_only_if_that_is_declared() {
+    for (registry, expected) in [
+        ("orders/billing", &[][..]),
+        ("orders/billing!", &["billing"]),
+        ("orders/billing orders/shipping", &["billing", "shipping"]),
+    ] {
+        let world = World::start(0, registry);
+        world.state().has_consumers = false;
+        world.state().has_publishers = false;
+        let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.run_for(900).await;
+        let state = world.state();
+        assert!(state.is_listed(0, nsqd, "orders"), "{registry}");
+        assert_eq!(state.nsqds[nsqd].channels("orders"), expected, "{registry}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_that_is_given_up_is_created_only_if_its_name_may_be_new() {
     for (load_time, is_created) in [(Duration::ZERO, false), (Duration::from_secs(2), true)] {
         let world = World::start(0, REGISTRY);
