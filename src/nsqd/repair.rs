@@ -18,7 +18,8 @@
 //!
 //! # Invariants
 //! - A member never deletes or empties anything on an nsqd, and creates no topic there.
-//! - A member notes a pause before it requests it, and unpauses only topics that it has noted.
+//! - A member notes a pause before it requests it, and unpauses only topics that it has noted, or during whose repair
+//!   another member has fallen silent.
 //! - An nsqd that keeps running gets no undeclared channel for a topic that was listed throughout, or that has any channel.
 //! - A reconnect does not change the listing of an nsqd that is still listed.
 //! - Every withheld topic is listed in the end, whatever its nsqd does. If a snapshot closes its session, that happens at

@@ -29,6 +29,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// This member's id and the cluster's time; `None` if the registry has not loaded.
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)>;
 
+    /// For each other member that has ever responded to this process, the time since its last response.
+    fn member_silences(&self) -> Vec<Duration>;
+
     /// See [`Owner::withhold`].
     fn withhold(&self, session: SessionId, topic: &str);
 

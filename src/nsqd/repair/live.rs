@@ -95,6 +95,12 @@ impl Environment for LiveEnvironment {
         self.node().map(|node| (node.member_id(), node.now()))
     }
 
+    fn member_silences(&self) -> Vec<Duration> {
+        let members = self.node().map(|node| node.status().members);
+        let members = members.into_iter().flatten();
+        members.filter_map(|member| member.last_contact).collect()
+    }
+
     fn withhold(&self, session: SessionId, topic: &str) {
         self.owner.withhold(session, topic);
     }

@@ -1,4 +1,4 @@
-//! Decides whether a REGISTER is withheld, and which channels a topic gets.
+//! Decides whether a REGISTER is withheld, which pause a visit ends, and which channels a topic gets.
 //!
 //! Messages wait only in a topic without any channel, and its first channel takes them all. So only such a topic is
 //! withheld, and only such a topic gets channels that nobody has declared.
@@ -101,9 +101,39 @@ pub(super) enum TopicHistory {
     Unknown,
 }
 
+/// The pause of an unfinished repair, which a visit completes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnfinishedPause {
+    /// This member has a note of it.
+    Own,
+    /// Another member has fallen silent during the topic's repair.
+    OfLostMember,
+}
+
+/// Decides whether a topic's pause belongs to a repair. nsqd does not record who has paused, and any other pause stays.
+pub(super) fn find_unfinished_pause(
+    task: &Task,
+    has_lost_member: bool,
+    stats: &TopicStats,
+    listed: &BTreeSet<String>,
+) -> Option<UnfinishedPause> {
+    // A repair pauses only for several channels, and before any of them has a message. If the topic still has no channel,
+    // this member's own visit has found that it should get none.
+    let looks_like_repair =
+        listed.len() > 1 && !stats.channels.is_empty() && !stats.has_passed_messages_on();
+    if !stats.paused {
+        None
+    } else if task.has_pause_note {
+        Some(UnfinishedPause::Own)
+    } else {
+        (has_lost_member && looks_like_repair).then_some(UnfinishedPause::OfLostMember)
+    }
+}
+
 /// Decides which channels a topic gets. Also returns whether they include undeclared ones.
 pub(super) fn plan_channels(
     task: &Task,
+    pause: Option<UnfinishedPause>,
     history: TopicHistory,
     uptime: Option<Duration>,
     stats: &TopicStats,
@@ -114,10 +144,11 @@ pub(super) fn plan_channels(
         gap,
         is_single_and_undeclared,
     } = channels;
-    let is_resumed = task.resumes_pause(stats);
     let gets_undeclared = match history {
         // An earlier plan has kept the messages waiting, and is completed as it began.
-        _ if is_resumed => task.paused_for_undeclared,
+        _ if pause == Some(UnfinishedPause::Own) => task.paused_for_undeclared,
+        // Only a new topic gets a second look, and its repair creates all channels.
+        _ if pause == Some(UnfinishedPause::OfLostMember) => true,
         // No messages wait, and the nsqd may lack a channel on purpose.
         _ if !stats.channels.is_empty() => false,
         // An earlier plan has failed before its pause.
@@ -134,7 +165,7 @@ pub(super) fn plan_channels(
         TopicHistory::Unknown => false,
     };
     let wanted = if gets_undeclared { listed } else { gap };
-    let plan = if is_resumed {
+    let plan = if pause.is_some() {
         ChannelPlan::resuming(stats, wanted)
     } else {
         ChannelPlan::new(stats, wanted, wanted)

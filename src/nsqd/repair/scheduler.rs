@@ -4,6 +4,7 @@
 //! |---|---|
 //! | registers a topic that may need channels | has the topic visited after 250 ms |
 //! | then registers a channel, which nsqd normally does within milliseconds, unregisters the topic, or ends | visits nothing |
+//! | has had a topic that any member may have repaired | has it looked at again after ten seconds, in case that member has died during its pause |
 //! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
 //! | belongs to an nsqd whose visit has failed | retries with a growing delay |
 //! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
@@ -648,7 +649,8 @@ mod tests {
             let task = scheduler.task(5 * now, key, &topic).unwrap();
             assert!(!task.waits_for_room && task.new_since.is_none(), "{task:?}");
             scheduler.finish_task(5 * now, key, &task, TaskResult::Postponed);
-            assert_eq!(scheduler.names - other_names, usize::from(stays_due));
+            // It waits for either a repair or a second look.
+            assert_eq!(scheduler.names - other_names, 1);
         }
     }
 

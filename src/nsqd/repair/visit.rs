@@ -12,11 +12,14 @@ use super::registry::{
     NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
     is_listed,
 };
-use super::rules::{RegistryChannels, TopicHistory, plan_channels};
+use super::rules::{
+    RegistryChannels, TopicHistory, UnfinishedPause, find_unfinished_pause, plan_channels,
+};
 use super::scheduler::{PriorListing, Task, TaskResult, Time, Visit, VisitResult};
 use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
+use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::client::{NsqdError, http_port};
 use crate::nsqd::owner::ListingState;
 
@@ -147,6 +150,14 @@ impl<E: Environment> Visitor<'_, E> {
         if is_stored_note && !is_connected(environment, &self.visit.target.producer_id()) {
             return Ok(TaskResult::Postponed);
         }
+        let has_lost_member = task.suspect_silence.as_ref().is_some_and(|suspect| {
+            let mut silences = environment.member_silences().into_iter();
+            silences.any(|silence| suspect.contains(&silence))
+        });
+        // While all members respond, a second look costs no request, and can end nobody's pause.
+        if !has_lost_member && !task.needs_repair() {
+            return Ok(TaskResult::Done);
+        }
         let Some(listed) = self.listed_channels(task).await else {
             self.list_locally(task);
             return Ok(TaskResult::NoRegistry);
@@ -177,7 +188,37 @@ impl<E: Environment> Visitor<'_, E> {
             }
             return Ok(TaskResult::Done);
         }
+        let pause = find_unfinished_pause(task, has_lost_member, stats, &listed);
+        if pause == Some(UnfinishedPause::OfLostMember) {
+            tracing::warn!(
+                nsqd = self.visit.target.nsqd.address(),
+                topic = &*task.topic,
+                "unpausing a topic, because another member has stopped responding during its repair"
+            );
+        }
         // The nsqd may have taken seconds, so the registry is read only now.
+        let channels = self.registry_channels(task, stats, pause.is_some()).await;
+        let (plan, gets_undeclared) = plan_channels(task, pause, history, uptime, stats, &channels);
+        let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
+            return Ok(TaskResult::NoRoom);
+        };
+        let is_complete = task.gap.iter().all(|channel| {
+            stats.has_channel(channel) || created.iter().any(|created| **created == **channel)
+        });
+        Ok(if is_complete {
+            TaskResult::Done
+        } else {
+            TaskResult::Postponed
+        })
+    }
+
+    async fn registry_channels(
+        &mut self,
+        task: &Task,
+        stats: &TopicStats,
+        resumes_pause: bool,
+    ) -> RegistryChannels {
+        let environment = &self.repair.environment;
         let lacking: Vec<&Arc<str>> = task
             .gap
             .iter()
@@ -190,30 +231,18 @@ impl<E: Environment> Visitor<'_, E> {
             .map(|channel| channel.to_string())
             .collect();
         let listed = self.listed_channels(task).await.unwrap_or_default();
-        if task.resumes_pause(stats) {
+        if resumes_pause {
             // The search for gaps may not have run since this member's start.
             let declared = listed
                 .iter()
                 .filter(|channel| is_gap_channel(environment, &task.topic, channel));
             gap.extend(declared.cloned());
         }
-        let channels = RegistryChannels {
+        RegistryChannels {
             listed,
             gap,
             is_single_and_undeclared: has_single_undeclared_channel(environment, &task.topic),
-        };
-        let (plan, gets_undeclared) = plan_channels(task, history, uptime, stats, &channels);
-        let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
-            return Ok(TaskResult::NoRoom);
-        };
-        let is_complete = lacking
-            .iter()
-            .all(|channel| created.iter().any(|created| **created == ***channel));
-        Ok(if is_complete {
-            TaskResult::Done
-        } else {
-            TaskResult::Postponed
-        })
+        }
     }
 
     fn topic_history(&self, task: &Task) -> Option<TopicHistory> {

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +10,18 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::{PauseNote, Target, Time};
 use crate::nsqd::client::channels::PauseState;
-use crate::nsqd::client::stats::TopicStats;
 
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
+
+/// How long after its repair a topic gets a second look, in case another member has died during its pause.
+const SECOND_LOOK_DELAY: Duration = Duration::from_secs(10);
+
+/// By then, that member must have been silent for this long. A member that returns sooner has its own note.
+const MIN_SILENCE: Duration = Duration::from_secs(5);
+
+/// How long before its death a member may have last responded, because followers only poll each other.
+const MAX_CONTACT_AGE: Duration = Duration::from_secs(3);
 
 /// How long a gap must last. An nsqd registers its channels one at a time.
 const GAP_DELAY: Duration = Duration::from_secs(2);
@@ -50,6 +59,7 @@ pub(super) struct Nsqd {
     pub(super) target: Arc<Target>,
     is_connected: bool,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
+    second_looks: BTreeMap<Arc<str>, SecondLook>,
     gaps: BTreeMap<Arc<str>, Gap>,
     pauses: BTreeMap<Arc<str>, Pause>,
     bytes_per_note: OnceCell<usize>,
@@ -69,6 +79,22 @@ struct NewTopic {
     prior_listing: PriorListing,
     /// Whether a visit has found that it needs a pause, and there was no room for the note.
     needs_note: bool,
+}
+
+/// A former new topic, which another member may have paused.
+#[derive(Debug)]
+struct SecondLook {
+    /// When the members' repairs of the topic were due.
+    repair_at: Time,
+    due_at: Time,
+}
+
+impl SecondLook {
+    /// For how long a member has been silent by now, if it has died during the repair.
+    fn suspect_silence(&self, now: Time) -> Range<Duration> {
+        now.saturating_sub(self.due_at) + MIN_SILENCE
+            ..now.saturating_sub(self.repair_at) + MAX_CONTACT_AGE
+    }
 }
 
 /// Whether an nsqd was listed for a topic when it registered the topic.
@@ -125,6 +151,8 @@ pub(crate) struct Task {
     pub(crate) paused_for_undeclared: bool,
     /// Whether all that it needs is a pause, for whose note there is still no room.
     pub(crate) waits_for_room: bool,
+    /// If a second look is due: for how long a member has been silent if it has died during the topic's repair.
+    pub(crate) suspect_silence: Option<Range<Duration>>,
 }
 
 /// How a task has ended, if its nsqd has not failed.
@@ -140,14 +168,14 @@ pub(crate) enum TaskResult {
 }
 
 impl Task {
-    /// Whether the topic is still paused by an earlier repair of this member, which this task has to complete.
-    pub(crate) fn resumes_pause(&self, stats: &TopicStats) -> bool {
-        self.has_pause_note && stats.paused
-    }
-
     /// Whether messages may be waiting. That justifies a repair from a registry that no quorum has confirmed.
     pub(crate) fn may_have_messages(&self) -> bool {
         self.new_since.is_some() || self.has_pause_note
+    }
+
+    /// Whether the topic needs anything apart from a second look.
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.may_have_messages() || !self.gap.is_empty()
     }
 }
 
@@ -159,6 +187,7 @@ impl Nsqd {
             target: Arc::new(target),
             is_connected,
             new_topics: BTreeMap::new(),
+            second_looks: BTreeMap::new(),
             gaps: BTreeMap::new(),
             pauses: BTreeMap::new(),
             bytes_per_note: OnceCell::new(),
@@ -186,7 +215,7 @@ impl Nsqd {
             self.retry_at(now);
         }
         if channel.is_some() {
-            self.new_topics.remove(topic);
+            self.end_new_topic(now, topic);
         } else if let Some(prior_listing) = prior_listing {
             let due_at = now + REPAIR_DELAY;
             self.new_topics.entry(topic.into()).or_insert(NewTopic {
@@ -194,6 +223,22 @@ impl Nsqd {
                 prior_listing,
                 needs_note: false,
             });
+            self.add_task_at(due_at);
+        }
+    }
+
+    /// Handles the first channel of a new topic, or the end of its visit.
+    fn end_new_topic(&mut self, now: Time, topic: &str) {
+        // No member pauses a topic whose nsqd has fetched the channels itself. But another member's delay may have begun
+        // a little earlier.
+        if let Some((topic, new_topic)) = self.new_topics.remove_entry(topic)
+            && now + REPAIR_DELAY / 2 >= new_topic.due_at
+        {
+            // In whole seconds, so that the topics of a starting nsqd share a few visits.
+            let due_at = Duration::from_secs(now.as_secs() + 1) + SECOND_LOOK_DELAY;
+            let repair_at = new_topic.due_at;
+            self.second_looks
+                .insert(topic, SecondLook { repair_at, due_at });
             self.add_task_at(due_at);
         }
     }
@@ -210,11 +255,13 @@ impl Nsqd {
 
     pub(super) fn unregister_topic(&mut self, topic: &str) {
         self.new_topics.remove(topic);
+        self.second_looks.remove(topic);
         self.gaps.remove(topic);
     }
 
     pub(super) fn disconnect(&mut self) {
         self.new_topics.clear();
+        self.second_looks.clear();
         self.gaps.clear();
         self.is_connected = false;
     }
@@ -296,6 +343,7 @@ impl Nsqd {
             && !self.has_pause_note(topic);
         // A declared channel must not wait for the others, or the first consumer would take its messages.
         let new_topic = new_topic.filter(|_| !lacks_room || gap.is_none());
+        let second_look = self.second_looks.get(topic);
         let task = Task {
             topic: topic.clone(),
             started_at: now,
@@ -308,14 +356,21 @@ impl Nsqd {
                 .get(topic)
                 .is_some_and(|pause| !pause.is_for_gap),
             waits_for_room: lacks_room && gap.is_none(),
+            suspect_silence: second_look
+                .filter(|look| look.due_at <= now)
+                .map(|look| look.suspect_silence(now)),
         };
-        (task.may_have_messages() || !task.gap.is_empty()).then_some(task)
+        (task.needs_repair() || task.suspect_silence.is_some()).then_some(task)
     }
 
     /// Whatever became due after the task had started may not have been in the nsqd's response, and so stays due.
     /// Returns whether it was the visit of a new topic.
     pub(super) fn finish_task(&mut self, now: Time, task: &Task, result: TaskResult) -> bool {
         let topic = &task.topic;
+        let is_due = |look: &SecondLook| look.due_at <= task.started_at;
+        if self.second_looks.get(topic).is_some_and(is_due) {
+            self.second_looks.remove(topic);
+        }
         let mut was_new = false;
         if let Some(new_topic) = self.new_topics.get_mut(topic)
             && new_topic.due_at <= task.started_at
@@ -331,7 +386,7 @@ impl Nsqd {
                 (new_topic.due_at, new_topic.needs_note) = (now + POSTPONE_DELAY, true);
             } else {
                 was_new = true;
-                self.new_topics.remove(topic);
+                self.end_new_topic(now, topic);
             }
         }
         if let Some(gap) = self.gaps.get_mut(topic)
@@ -373,6 +428,7 @@ impl Nsqd {
         self.check_at = now + retry_delay;
         if !keeps_topics {
             self.new_topics.clear();
+            self.second_looks.clear();
         }
         self.pauses.retain(|_, pause| now < pause.expires_at);
     }
@@ -416,7 +472,11 @@ impl Nsqd {
             .iter()
             .filter_map(|(name, gap)| Some((name, gap.due_at?)));
         let pauses = self.pauses.iter().map(|(name, pause)| (name, pause.due_at));
-        new_topics.chain(gaps).chain(pauses)
+        let second_looks = self
+            .second_looks
+            .iter()
+            .map(|(name, look)| (name, look.due_at));
+        new_topics.chain(gaps).chain(pauses).chain(second_looks)
     }
 }
 
@@ -442,9 +502,9 @@ impl Nsqd {
         !self.gaps.is_empty()
     }
 
-    /// The number of topics that wait for a repair.
+    /// The number of topics that wait for a repair, or for a second look.
     pub(super) fn names(&self) -> usize {
-        self.new_topics.len()
+        self.new_topics.len() + self.second_looks.len()
     }
 
     pub(super) fn pause_count(&self) -> usize {

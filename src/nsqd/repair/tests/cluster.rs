@@ -25,6 +25,9 @@ const START_TIME_MS: u64 = 1_000_000;
 /// Longer than any test, for tombstones and for silent nsqds.
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
+/// How often followers ask each other for a report.
+const POLL_INTERVAL_SECS: u64 = 2;
+
 pub(super) struct Node {
     pub(super) member: Member,
     pub(super) is_cut_off: bool,
@@ -32,6 +35,8 @@ pub(super) struct Node {
     loading: Option<Loading>,
     /// When its batch in flight is committed.
     commits_at: Option<Instant>,
+    /// Since when it has been down or cut off.
+    silent_since: Option<Instant>,
 }
 
 /// The registry on a member's disk, with the number of entries in it.
@@ -79,6 +84,8 @@ pub(super) struct Cluster {
     pub(super) log: Log,
     /// How long a member's batch takes.
     pub(super) commit_delay: Duration,
+    /// The times at which a member was killed or cut off.
+    pub(super) failures: Vec<Instant>,
     monitor: MemberMonitor,
     settings: OwnerSettings,
     started_at: Instant,
@@ -99,11 +106,13 @@ impl Cluster {
                 applied: 0,
             }),
             commits_at: None,
+            silent_since: None,
         });
         Cluster {
             nodes,
             log: Log::new(),
             commit_delay: Duration::ZERO,
+            failures: Vec::new(),
             monitor: MemberMonitor::new(),
             settings,
             started_at: Instant::now(),
@@ -126,7 +135,20 @@ impl Cluster {
         }
     }
 
+    /// For how long each other member has not responded to this one.
+    pub(super) fn silences(&self, member: usize) -> Vec<Duration> {
+        let others = (0..MEMBERS).filter(|other| *other != member);
+        let silence = |other: usize| {
+            let since = [member, other].map(|index| self.nodes[index].silent_since);
+            let until = since.into_iter().flatten().min().unwrap_or(Instant::now());
+            let polls = (until - self.started_at).as_secs() / POLL_INTERVAL_SECS;
+            self.started_at.elapsed() - Duration::from_secs(polls * POLL_INTERVAL_SECS)
+        };
+        others.map(silence).collect()
+    }
+
     pub(super) fn restart(&mut self, member: usize, load_time: Duration) {
+        self.failures.push(Instant::now());
         let node = &mut self.nodes[member];
         let started = Member::new(node.member.id, node.member.incarnation + 1, self.settings);
         let stopped = std::mem::replace(&mut node.member, started);
@@ -253,6 +275,12 @@ impl Cluster {
                     .take_if(|loading| loading.ends_at <= Instant::now())
                 {
                     node.member.load(now, loaded.db, loaded.applied);
+                }
+                if node.has_quorum() {
+                    node.silent_since = None;
+                } else if node.silent_since.is_none() {
+                    node.silent_since = Some(Instant::now());
+                    self.failures.push(Instant::now());
                 }
                 has_committed |=
                     node.has_quorum() && node.replicate(now, &mut self.log, self.commit_delay);

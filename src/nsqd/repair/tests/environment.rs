@@ -52,6 +52,10 @@ impl Environment for SimulatedEnvironment {
             .map(|_| (member.id, cluster.now().cluster))
     }
 
+    fn member_silences(&self) -> Vec<Duration> {
+        self.world.state().cluster.silences(self.member)
+    }
+
     fn withhold(&self, session: SessionId, topic: &str) {
         let cluster = &mut self.world.state().cluster;
         let now = cluster.now();
@@ -223,11 +227,15 @@ impl TopicRequests for SimulatedClient {
     async fn set_paused(&self, topic: &str, is_paused: bool) -> Result<(), NsqdError> {
         let SimulatedEnvironment { world, member } = &self.environment;
         if !is_paused {
-            return self
-                .request(format!("unpause {topic}"), |nsqd| {
-                    nsqd.set_paused(topic, false)
-                })
-                .await;
+            let failures = world.state().cluster.failures.clone();
+            let unpause = |nsqd: &mut Nsqd| {
+                assert!(
+                    !nsqd.paused_by_operator.remove(topic) || nsqd.may_lose_pause(topic, &failures),
+                    "member {member} has ended the operator's pause of {topic}"
+                );
+                nsqd.set_paused(topic, false)
+            };
+            return self.request(format!("unpause {topic}"), unpause).await;
         }
         {
             let disk = &world.state().disks[*member];

@@ -50,9 +50,8 @@ struct History {
     has_crashes: bool,
     /// The nsqds at which channels may miss messages.
     faulty: BTreeSet<usize>,
-    paused_by_operator: BTreeSet<(usize, &'static str)>,
-    /// Those of these topics whose repair was cut short. No pause note resumes it, so they get only declared channels.
-    interrupted: BTreeSet<(usize, &'static str)>,
+    /// The topics with an operator's pause whose repair was cut short. No pause note resumes it, so they get only declared channels.
+    interrupted: BTreeSet<(usize, String)>,
     /// The topics that had their channels from the start.
     complete: BTreeSet<(usize, &'static str)>,
 }
@@ -84,7 +83,6 @@ async fn run_history(seed: u64) {
         random: Random::new(seed, 1),
         has_crashes: seed.is_multiple_of(2),
         faulty: BTreeSet::new(),
-        paused_by_operator: BTreeSet::new(),
         interrupted: BTreeSet::new(),
         complete: BTreeSet::new(),
     };
@@ -240,11 +238,15 @@ impl History {
 
     fn note_interrupted_repairs(&mut self) {
         let state = self.world.state();
-        self.interrupted
-            .extend(self.paused_by_operator.iter().filter(|(nsqd, topic)| {
-                let channels = state.nsqds[*nsqd].channels(topic);
+        for (index, nsqd) in state.nsqds.iter().enumerate() {
+            let is_interrupted = |topic: &&String| {
+                let channels = nsqd.channels(topic);
                 !channels.is_empty() && !LASTING_CHANNELS.iter().all(|name| channels.contains(name))
-            }));
+            };
+            let topics = nsqd.paused_by_operator.iter().filter(is_interrupted);
+            self.interrupted
+                .extend(topics.map(|topic| (index, topic.clone())));
+        }
     }
 
     fn reconnect_all(&self) {
@@ -266,7 +268,7 @@ impl History {
             for topic in state.nsqds[nsqd].topics.values_mut() {
                 *topic = Topic::default();
             }
-            self.paused_by_operator.retain(|(other, _)| *other != nsqd);
+            state.nsqds[nsqd].paused_by_operator.clear();
             self.complete.retain(|(other, _)| *other != nsqd);
             // An old listing sends consumers to the nsqd before any repair.
             self.faulty
@@ -291,9 +293,9 @@ impl History {
             let is_paused = self.random.percent_chance(10);
             let mut state = self.world.state();
             state.nsqds[nsqd].create_topic(topic, &[]);
-            state.nsqds[nsqd].set_paused(topic, is_paused).unwrap();
-            self.paused_by_operator
-                .extend(is_paused.then_some((nsqd, *topic)));
+            if is_paused {
+                state.nsqds[nsqd].pause_by_operator(topic);
+            }
         }
         self.world.connect(nsqd);
     }
@@ -342,7 +344,7 @@ impl History {
                 );
                 assert_eq!(
                     topic.paused,
-                    self.paused_by_operator.contains(&key),
+                    nsqd.paused_by_operator.contains(name),
                     "{context}"
                 );
                 let registry = &state.cluster.log.registry;
@@ -360,7 +362,9 @@ impl History {
                         "{context}"
                     );
                 }
-                if !self.faulty.contains(&index) && !self.interrupted.contains(&key) {
+                if !self.faulty.contains(&index)
+                    && !self.interrupted.contains(&(index, name.clone()))
+                {
                     assert!(
                         LASTING_CHANNELS
                             .iter()

@@ -1,6 +1,7 @@
 //! Simulates an nsqd: its topics, its faults, and the commands that it has yet to send.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::values::ProducerId;
@@ -34,6 +35,9 @@ pub(super) enum Fault {
 #[derive(Default)]
 pub(super) struct Nsqd {
     pub(super) topics: BTreeMap<String, Topic>,
+    pub(super) paused_by_operator: BTreeSet<String>,
+    /// For each topic, the last period in which it had no channel.
+    pub(super) bare_periods: BTreeMap<String, Range<Instant>>,
     pub(super) fault: Fault,
     /// The requests of members, such as `pause orders`.
     pub(super) requests: Vec<String>,
@@ -117,6 +121,23 @@ impl Nsqd {
             .ok_or(NsqdError::NotFound)?
             .set_paused(is_paused);
         Ok(())
+    }
+
+    pub(super) fn pause_by_operator(&mut self, topic: &str) {
+        self.set_paused(topic, true).unwrap();
+        self.paused_by_operator.insert(topic.into());
+    }
+
+    /// Whether the design accepts that a member ends the operator's pause: a member has failed within seconds of the
+    /// topic's repair, and no message has flowed.
+    pub(super) fn may_lose_pause(&self, topic: &str, failures: &[Instant]) -> bool {
+        let mut channels = self.topics[topic].channels.values();
+        let is_near = |bare: &Range<Instant>, at: Instant| {
+            at + Duration::from_secs(3) >= bare.start && at <= bare.end + Duration::from_secs(8)
+        };
+        let bare = self.bare_periods.get(topic);
+        channels.all(|channel| channel.depth == 0)
+            && bare.is_some_and(|bare| failures.iter().any(|at| is_near(bare, *at)))
     }
 
     /// What it sends on a new connection. As in nsqd, only a topic without channels has a REGISTER of its own.
