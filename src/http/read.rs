@@ -105,6 +105,14 @@ pub(super) async fn begin_read(
     let read = read_after_barrier(state, consistency, deadline).await?;
     if let Some(earlier_commands) = earlier_commands {
         earlier_commands.await;
+        // An nsqd can have restarted with an empty disk during these waits, and the registry may still list its address.
+        // Only the lookup of a topic sends consumers there.
+        if matches!(scope, ReceiptScope::Topic(_)) {
+            state
+                .owner
+                .wait_for_withheld_registers(scope, deadline)
+                .await;
+        }
     }
     Ok(read)
 }

@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::Request;
+use futures_util::FutureExt;
 use raftlookupd_raft::NodeHandle;
 use tokio::sync::watch;
 
 use super::TestMember;
 use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::owner::SessionId;
 use crate::tests::start_single_node;
 
 async fn settles_receipt(node: &NodeHandle, method: &str, target: &str) -> bool {
@@ -40,6 +42,30 @@ async fn settles_receipt(node: &NodeHandle, method: &str, target: &str) -> bool 
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+#[tokio::test]
+async fn a_read_waits_for_a_register_that_is_withheld_during_its_other_waits() {
+    let dir = tempfile::tempdir().unwrap();
+    let started = start_single_node(dir.path()).await;
+    let (_sender, node) = watch::channel(Some(started.clone()));
+    let owner = OwnerHandle::with_unsettled_receipt("mails", node.clone());
+    let member = TestMember::with_state(|state| {
+        state.node = node;
+        state.owner = owner.clone();
+    })
+    .await;
+    let request = Request::get("/lookup?topic=orders").body(Body::empty());
+    let interface = member.interface.clone();
+    let mut response = Box::pin(interface.handle_request(request.unwrap(), member.client.clone()));
+    // The request has found nothing to wait for, and has begun its barrier.
+    assert!((&mut response).now_or_never().is_none());
+    let withheld_at = Instant::now();
+    owner.withhold(SessionId(1), "orders");
+    response.await;
+    // Nothing repairs the topic, so the request waits for as long as it may.
+    assert!(withheld_at.elapsed() >= Duration::from_millis(400));
+    started.shutdown().await;
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
 //! Lets an HTTP request wait for the commands that got their response before it, so that one member behaves like one
-//! nsqlookupd. A request chooses the receipt for which it waits at most twice, so a busy nsqd cannot starve it.
+//! nsqlookupd. A request chooses the receipt for which it waits at most three times, so a busy nsqd cannot starve it.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -24,15 +24,24 @@ impl OwnerHandle {
         scope: ReceiptScope<'a>,
         deadline: Instant,
     ) -> impl Future<Output = ()> + use<'a> {
-        let may_wait = self.pending.has_unsettled_commands.load(Ordering::Acquire);
-        let earlier = may_wait
-            .then(|| self.find_earlier_commands(scope))
-            .flatten();
+        let earlier = self.find_earlier_commands(scope);
         async move {
             if let Some(earlier) = earlier {
                 // Boxed, so that the futures of requests that do not wait stay small.
                 Box::pin(self.settle(earlier, scope, deadline)).await;
             }
+        }
+    }
+
+    /// Waits until responses show the REGISTERs that have just been withheld. Without one, it waits for no receipt.
+    pub(crate) async fn wait_for_withheld_registers(
+        &self,
+        scope: ReceiptScope<'_>,
+        deadline: Instant,
+    ) {
+        let earlier = self.find_earlier_commands(scope);
+        if let Some(earlier) = earlier.filter(|earlier| earlier.arrived_at.is_some()) {
+            Box::pin(self.settle(earlier, scope, deadline)).await;
         }
     }
 
@@ -49,6 +58,10 @@ impl OwnerHandle {
     }
 
     fn find_earlier_commands(&self, scope: ReceiptScope<'_>) -> Option<EarlierCommands> {
+        // Most requests need not lock the owner.
+        if !self.pending.has_unsettled_commands.load(Ordering::Acquire) {
+            return None;
+        }
         let state = self.lock();
         let now = state.now().monotonic;
         let receipt = state.owner.last_unsettled_receipt(scope);

@@ -67,14 +67,12 @@ pub(super) fn decide_register(
     if !nsqd.has_room {
         // An unrepaired topic is better than one that is never listed.
         Decision::OverLimit
-    } else if listing == ListingState::Listed {
-        // Consumers know the nsqd already, and a reconnect must not change its listing.
-        Decision::PassAndVisit(prior_listing)
     } else if nsqd.is_failing {
         // The visit would probably fail too, and only delay the listing.
         Decision::PassAndVisit(prior_listing)
     } else {
-        // A lookup would send a consumer there, whose channel would take all waiting messages.
+        // A lookup would send a consumer there, whose channel would take all waiting messages. A listed topic keeps its
+        // claim, so a reconnect unlists nothing, but lookups at this member wait for the repair of a new process.
         Decision::Withhold(prior_listing)
     }
 }

@@ -640,6 +640,19 @@ async fn a_listed_nsqd_stays_listed_and_gets_channels_only_if_it_has_restarted()
 }
 
 #[tokio::test(start_paused = true)]
+async fn lookups_wait_for_the_repair_of_an_nsqd_that_another_member_still_lists() {
+    let world = World::start(0, "");
+    let nsqd = start_waiting_nsqd(&world).await;
+    world.state().nsqds[nsqd].restart();
+    world.connect_to(nsqd, 1);
+    let state = world.state();
+    let (now, scope) = (state.cluster.now().monotonic, ReceiptScope::Topic("orders"));
+    let owner = &state.cluster.nodes[1].member.owner;
+    assert!(owner.find_awaited_register(now, scope, now).is_some());
+    assert!(state.is_listed(1, nsqd, "orders"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restarted_nsqd_is_repaired_although_a_read_has_failed_once() {
     for request in ["uptime", "stats orders"] {
         let world = World::start(0, "");
