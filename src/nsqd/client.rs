@@ -123,6 +123,15 @@ impl NsqdError {
     }
 }
 
+/// How the address at which an nsqd is expected is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressKind {
+    /// The nsqd has announced it.
+    Broadcast,
+    /// The nsqd's connection comes from it. Behind NAT, it is a gateway, whose ports can lead to any nsqd.
+    Source,
+}
+
 /// A client of an nsqd that has responded as the one that has registered.
 #[derive(Clone)]
 pub(crate) struct NsqdClient {
@@ -140,23 +149,26 @@ impl NsqdClient {
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         let addresses = resolve(&nsqd.broadcast_address, http_port(nsqd), RESOLVE_TIMEOUT).await;
-        NsqdClient::connect_to_any(&addresses.map_err(|error| error.to_string())?, nsqd, tls).await
+        let addresses = addresses.map_err(|error| error.to_string())?;
+        NsqdClient::connect_to_any(&addresses, AddressKind::Broadcast, nsqd, tls).await
     }
 
     /// Connects to the first of these addresses at which this nsqd responds.
     pub(crate) async fn connect_to_any(
         addresses: &[SocketAddr],
+        kind: AddressKind,
         nsqd: &Producer,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         try_addresses(addresses, |address| {
-            NsqdClient::connect_at(address, nsqd, tls)
+            NsqdClient::connect_at(address, kind, nsqd, tls)
         })
         .await
     }
 
     async fn connect_at(
         address: SocketAddr,
+        kind: AddressKind,
         nsqd: &Producer,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
@@ -170,7 +182,7 @@ impl NsqdClient {
             }
             info => info,
         };
-        client.verify(info?, nsqd).await?;
+        client.verify(info?, kind, nsqd).await?;
         Ok(client)
     }
 
@@ -202,14 +214,21 @@ impl NsqdClient {
         })
     }
 
-    async fn verify(&self, mut info: NsqdInfo, nsqd: &Producer) -> Result<(), NsqdError> {
+    async fn verify(
+        &self,
+        mut info: NsqdInfo,
+        kind: AddressKind,
+        nsqd: &Producer,
+    ) -> Result<(), NsqdError> {
         // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
         if let Ok(announced @ 1..) = self.get(BROADCAST_TCP_PORT_PATH).await {
             info.tcp_port = announced;
         }
-        // An nsqd on another machine that announces a loopback address must not be taken for one on this machine.
-        let is_other_machine = is_loopback(self.address.ip())
-            && !self.is_local(nsqd)
+        // Two sites can announce the same names behind one gateway, and every machine has the loopback addresses. At other
+        // addresses, the host name is not compared, because it changes if a running nsqd's machine is renamed.
+        let may_be_other_machine =
+            (kind == AddressKind::Source || is_loopback(self.address.ip())) && !self.is_local(nsqd);
+        let is_other_machine = may_be_other_machine
             && info
                 .hostname
                 .is_some_and(|hostname| hostname != nsqd.hostname);
@@ -705,7 +724,7 @@ mod tests {
         ca: Option<&str>,
     ) -> Option<NsqdError> {
         let tls = crate::security::tls::cli_client_config(ca.map(str::as_bytes), None).unwrap();
-        NsqdClient::connect_to_any(&[address], nsqd, &tls)
+        NsqdClient::connect_to_any(&[address], AddressKind::Broadcast, nsqd, &tls)
             .await
             .err()
     }
@@ -722,6 +741,34 @@ mod tests {
         // The kernel would connect this address to the same listener.
         let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
         assert!(connect_error(unspecified, &nsqd, None).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn the_host_name_is_compared_wherever_another_machine_may_respond() {
+        use AddressKind::{Broadcast, Source};
+        let tls = crate::security::tls::cli_client_config(None, None).unwrap();
+        // The request for the announced port goes to this server, so nothing is sent to the address.
+        let server = serve("404 Not Found", "", None).await;
+        for (kind, address, source, hostname, is_accepted) in [
+            (Source, "192.0.2.1:1", "192.0.2.1:2", "h1", true),
+            (Source, "192.0.2.1:1", "192.0.2.1:2", "h2", false),
+            (Broadcast, "192.0.2.1:1", "192.0.2.1:2", "h2", true),
+            (Broadcast, "127.0.0.1:1", "192.0.2.1:2", "h2", false),
+            (Source, "127.0.0.1:1", "127.0.0.1:2", "h2", true),
+        ] {
+            let client = NsqdClient {
+                address: address.parse().unwrap(),
+                ..NsqdClient::new(server, format!("http://{server}"), &tls)
+            };
+            let nsqd = Producer {
+                remote_address: source.into(),
+                hostname: hostname.into(),
+                ..registered_nsqd()
+            };
+            let info = serde_json::from_str(INFO).unwrap();
+            let result = client.verify(info, kind, &nsqd).await;
+            assert_eq!(result.is_ok(), is_accepted, "{kind:?} {address} {hostname}");
+        }
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use super::scheduler::Target;
 use crate::api::Producer;
 use crate::http_client::dial::{ResolveError, resolve};
 use crate::net::address::{is_loopback, join_host_port};
-use crate::nsqd::client::{NsqdClient, NsqdError, STEP_TIMEOUT, http_port};
+use crate::nsqd::client::{AddressKind, NsqdClient, NsqdError, STEP_TIMEOUT, http_port};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::EMPTY_REGISTRY;
 use route::{Route, RouteFacts, choose_route, fallback_addresses};
@@ -72,7 +72,10 @@ impl NsqdConnector {
         };
         let source_error = match choose_route(&facts, is_this_machine) {
             Route::Broadcast(ips) => return self.connect_to_broadcast_address(&ips, nsqd).await,
-            Route::Source => match self.connect_to_any(&[source], nsqd).await {
+            Route::Source => match self
+                .connect_to_any(&[source], AddressKind::Source, nsqd)
+                .await
+            {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             },
@@ -115,7 +118,8 @@ impl NsqdConnector {
         ips: &[IpAddr],
         nsqd: &Producer,
     ) -> Result<NsqdClient, NsqdError> {
-        self.connect_to_any(ips, nsqd).await.map_err(|error| {
+        let connected = self.connect_to_any(ips, AddressKind::Broadcast, nsqd).await;
+        connected.map_err(|error| {
             // The name may resolve differently here than the operator expects.
             let ips = Vec::from_iter(ips.iter().map(IpAddr::to_string)).join(", ");
             format!("at its broadcast address ({ips}): {error}").into()
@@ -139,11 +143,12 @@ impl NsqdConnector {
     async fn connect_to_any(
         &self,
         ips: &[IpAddr],
+        kind: AddressKind,
         nsqd: &Producer,
     ) -> Result<NsqdClient, NsqdError> {
         let addresses = Vec::from_iter(ips.iter().map(|ip| SocketAddr::new(*ip, http_port(nsqd))));
         let tls = self.tls.borrow().clone();
-        let connected = NsqdClient::connect_to_any(&addresses, nsqd, &tls).await;
+        let connected = NsqdClient::connect_to_any(&addresses, kind, nsqd, &tls).await;
         connected
             .map_err(|error| error.with_tls_advice("--nsqd-tls-root-ca-file and --nsqd-tls-cert"))
     }
