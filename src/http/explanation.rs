@@ -101,7 +101,9 @@ impl ExplainedTopic {
             .map(|deleted| DeletedChannel {
                 name: deleted.name,
                 deleted_ms: context.elapsed_ms(deleted.at),
-                deleted_by: deleted.cause.map(|cause| describe_cause(&cause, None)),
+                deleted_by: deleted
+                    .cause
+                    .map(|cause| describe_cause(&cause, deleted.producer.as_ref())),
             });
         ExplainedTopic {
             name: name.into(),

@@ -119,7 +119,7 @@ fn explain_one(
 
 /// The error for a topic that is not listed, with who deleted it if that is known.
 fn not_found(node: &NodeHandle, topic: &str, context: &ExplainContext) -> HttpError {
-    let deletion = node.read(|db| db.last_deletion(topic).cloned());
+    let deletion = node.read(|db| db.last_deletion(topic));
     deletion.map_or(HttpError::TopicNotFound, |deletion| {
         let member = deletion.member.map(|member| context.member_name(member));
         let what = event_summary(&deletion, member.as_deref().unwrap_or_default());

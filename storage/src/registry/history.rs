@@ -2,6 +2,8 @@
 //!
 //! Stored entries are read by later versions, so variants are only appended.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::values::{MemberId, ProducerId, Requester, UnixMillis};
@@ -113,6 +115,24 @@ impl HistoryEntry {
             cause,
             change: None,
         }
+    }
+
+    /// The entry as queries return it: with the real cause in place of a member's [stand-in](Requester::member).
+    pub(super) fn attributed(&self) -> Cow<'_, HistoryEntry> {
+        let Cause::Client(Some(requester)) = &self.cause else {
+            return Cow::Borrowed(self);
+        };
+        if !requester.is_member() {
+            return Cow::Borrowed(self);
+        }
+        let producer = requester.nsqd();
+        Cow::Owned(HistoryEntry {
+            cause: producer
+                .as_ref()
+                .map_or(Cause::Member, |_| Cause::Nsqd(None)),
+            producer,
+            ..self.clone()
+        })
     }
 }
 

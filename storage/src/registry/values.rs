@@ -44,7 +44,7 @@ pub struct ProducerId {
     pub tcp_port: i64,
 }
 
-/// An HTTP client that requested a change.
+/// An HTTP client that requested a change, or a member's [stand-in](Requester::member) for one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requester {
     /// Its address, `ip:port`.
@@ -52,6 +52,39 @@ pub struct Requester {
     /// The name of its token, if it had one.
     pub token: Option<String>,
 }
+
+/// A member deletes names with the events of HTTP clients, and the stored history has no other cause for these. So it
+/// names a stand-in, whose address no client can have.
+impl Requester {
+    /// The requester of a member's own deletion, with the nsqd on which the name was deleted, if that is the reason.
+    pub fn member(nsqd: Option<&ProducerId>) -> Requester {
+        let address = nsqd.map_or(MEMBER_ADDRESS.into(), |nsqd| {
+            format!("{NSQD_PREFIX}{}:{}", nsqd.broadcast_address, nsqd.tcp_port)
+        });
+        Requester {
+            address,
+            token: None,
+        }
+    }
+
+    /// Whether this is a member's stand-in.
+    pub fn is_member(&self) -> bool {
+        self.address == MEMBER_ADDRESS || self.address.starts_with(NSQD_PREFIX)
+    }
+
+    /// The nsqd that a member's stand-in names.
+    pub fn nsqd(&self) -> Option<ProducerId> {
+        let (host, port) = self.address.strip_prefix(NSQD_PREFIX)?.rsplit_once(':')?;
+        Some(ProducerId {
+            broadcast_address: host.into(),
+            tcp_port: port.parse().ok()?,
+        })
+    }
+}
+
+/// The addresses of stand-ins. They are stored, so they must not change.
+const MEMBER_ADDRESS: &str = "member";
+const NSQD_PREFIX: &str = "nsqd ";
 
 /// What nsqd reports about itself in IDENTIFY, beyond its [`ProducerId`].
 ///

@@ -4,6 +4,7 @@
 //! The history names the producers that created a topic or one of its channels, and those that unregistered one. A
 //! producer that only registered existing names is unknown once it has disconnected.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::registry::db::retention::RetentionStatus;
@@ -91,6 +92,8 @@ pub struct ChannelDeletion {
     pub at: UnixMillis,
     /// Who deleted it, if the history knows.
     pub cause: Option<Cause>,
+    /// The nsqd on which it was deleted, if that is the cause.
+    pub producer: Option<ProducerId>,
 }
 
 impl RegistrationDb {
@@ -174,11 +177,12 @@ impl RegistrationDb {
     /// remembered.
     fn deleted_channels(&self, topic: &str) -> Vec<ChannelDeletion> {
         let recent = self.deleted_channels.of_topic(topic);
-        let mut deleted: BTreeMap<&str, (UnixMillis, Option<&Cause>)> =
+        let mut deleted: BTreeMap<&str, (UnixMillis, Option<&HistoryEntry>)> =
             recent.map(|(name, at)| (name, (at, None))).collect();
-        for entry in self.deletions_of(topic) {
+        let deletions = self.deletions_of(topic);
+        for entry in &deletions {
             if let Some(channel) = &entry.channel {
-                deleted.insert(channel, (entry.at, Some(&entry.cause)));
+                deleted.insert(channel, (entry.at, Some(entry)));
             }
         }
         let listed = self.topics.get(topic).map(|topic| &topic.channels);
@@ -186,23 +190,25 @@ impl RegistrationDb {
         deleted
             .into_iter()
             .filter(|(name, _)| !is_listed(name))
-            .map(|(name, (at, cause))| ChannelDeletion {
+            .map(|(name, (at, entry))| ChannelDeletion {
                 name: name.into(),
                 at,
-                cause: cause.cloned(),
+                cause: entry.map(|entry| entry.cause.clone()),
+                producer: entry.and_then(|entry| entry.producer.clone()),
             })
             .collect()
     }
 
     /// The last removal of a topic, if the history remembers one.
-    pub fn last_deletion(&self, topic: &str) -> Option<&HistoryEntry> {
+    pub fn last_deletion(&self, topic: &str) -> Option<HistoryEntry> {
         self.deletions_of(topic)
             .into_iter()
             .rfind(|entry| entry.channel.is_none())
+            .map(Cow::into_owned)
     }
 
     /// The removals of a topic and its channels, in order.
-    fn deletions_of(&self, topic: &str) -> Vec<&HistoryEntry> {
+    fn deletions_of(&self, topic: &str) -> Vec<Cow<'_, HistoryEntry>> {
         let removals = [Action::Deleted, Action::Expired];
         let mut entries: Vec<&(u64, HistoryEntry)> = removals
             .into_iter()
@@ -213,7 +219,10 @@ impl RegistrationDb {
             .filter(|(_, entry)| entry.topic.as_deref() == Some(topic))
             .collect();
         entries.sort_unstable_by_key(|(number, _)| *number);
-        entries.into_iter().map(|(_, entry)| entry).collect()
+        entries
+            .into_iter()
+            .map(|(_, entry)| entry.attributed())
+            .collect()
     }
 
     fn explain_producer(

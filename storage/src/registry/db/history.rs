@@ -67,7 +67,7 @@ impl HistoryFilter {
     fn matches(&self, number: u64, entry: &HistoryEntry) -> bool {
         self.is_in_period(number, entry.at)
             && (self.topic.is_none() || self.topic == entry.topic)
-            && (self.producer.is_none() || self.producer == entry.producer)
+            && (self.producer.is_none() || self.producer == entry.attributed().producer)
     }
 }
 
@@ -174,10 +174,10 @@ impl RegistrationDb {
         let has_more = found.len() - skipped > limit;
         let found: Vec<_> = found.into_iter().skip(skipped).take(limit).collect();
         let last = found.last().map(|(number, _)| *number).filter(|_| has_more);
-        (
-            found.into_iter().cloned().collect(),
-            last.unwrap_or(self.history.last_number),
-        )
+        let found = found
+            .into_iter()
+            .map(|(number, entry)| (*number, entry.attributed().into_owned()));
+        (found.collect(), last.unwrap_or(self.history.last_number))
     }
 
     /// The gaps in the period of a filter, for a page that ends at the cursor `next`.
@@ -494,6 +494,27 @@ mod tests {
             change: None,
         });
         assert_eq!(fixture.entries(), expected);
+    }
+
+    #[test]
+    fn a_members_own_deletion_is_never_attributed_to_a_client() {
+        let nsqd = producer("::1");
+        for (on_nsqd, cause) in [(Some(&nsqd), Cause::Nsqd(None)), (None, Cause::Member)] {
+            let mut fixture = Fixture::with_history();
+            fixture.batch(vec![attach("h1", 0), claim("h1", BILLING)]);
+            let client = Requester::member(on_nsqd);
+            let deletion = delete("orders", Some("billing"));
+            fixture.batch(vec![Event::RequestedBy { client }, deletion]);
+            let filter = HistoryFilter {
+                producer: on_nsqd.cloned(),
+                ..HistoryFilter::default()
+            };
+            let (_, entry) = fixture.db.history(&filter, 1).0.remove(0);
+            assert_eq!(
+                (entry.action, entry.cause, entry.producer.as_ref()),
+                (Action::Deleted, cause, on_nsqd)
+            );
+        }
     }
 
     #[test]

@@ -216,6 +216,7 @@ fn deleted_channels_are_shown_until_listed_again() {
         fixture.apply_accepted(1, delete(topic, Some(channel)));
     }
     let both = [("a", 100_002), ("b", 100_003)].map(|(name, at)| ChannelDeletion {
+        producer: None,
         name: name.into(),
         at,
         cause: None,
