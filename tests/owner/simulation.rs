@@ -19,7 +19,7 @@
 //! - In half of the seeds, commands get `OK` on receipt. The next lookup at the same member shows them ([`receipts`]).
 //! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
-//! - Ephemeral names are removed with their last claim.
+//! - Ephemeral names are removed with their last claim, and no other name goes that nobody has deleted ([`losses`]).
 //! - After each step, the owner's own invariants hold.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -33,6 +33,7 @@ mod actions;
 mod checks;
 mod connection;
 mod deletions;
+mod losses;
 mod names;
 mod node;
 mod nsqd;

@@ -505,6 +505,8 @@ impl Owner {
         let name = match &receipt.kind {
             ReceiptKind::Claim(name) | ReceiptKind::Repetition(name) => name,
             ReceiptKind::Release(name) => {
+                // An earlier receipt may just have become an orphan.
+                self.drop_ephemeral_orphans(name);
                 let condition = WaitCondition::Release(name.clone());
                 return self.mark_overdue(receipt.session, id, &condition);
             }

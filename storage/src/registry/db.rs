@@ -4,7 +4,7 @@
 //!
 //! - A claim of a channel also claims its topic; releasing a topic releases its channels.
 //! - A topic or channel stays listed when its last claim is removed. An `#ephemeral` one is removed with its last
-//!   claim, whatever removed the claim. (nsqlookupd keeps it on disconnect.)
+//!   claim, whatever removed the claim. (nsqlookupd keeps it on disconnect, so the members create its durable channels again.)
 //! - Deleting a topic or channel removes every claim on it; only a new claim brings it back.
 //! - A tombstone belongs to (topic, producer), and ends when it expires or with the producer's last claim on the topic.
 //! - A topic or channel that has had no producer for too long is removed, unless it is pinned.
@@ -202,6 +202,16 @@ pub enum Notification {
         /// The channel.
         channel: Arc<str>,
     },
+    /// A name was claimed, created, declared or pinned. It may have been listed already.
+    Used {
+        /// The name.
+        name: SharedRegistrationKey,
+        /// Whether an HTTP client has caused it, or an nsqd that is not connected to the member. Otherwise, it may be the
+        /// late commit of a REGISTER that the member has seen long ago.
+        is_news: bool,
+    },
+    /// An ephemeral topic has ended because its last nsqd has gone, and has taken these durable channels with it.
+    ChannelsLost(Vec<SharedRegistrationKey>),
     /// The leader has recorded the member as away.
     Away,
     /// An event of another member removed a claim, or the attachment, of a producer at this member.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
-use raftlookupd_storage::registry::values::MemberId;
+use raftlookupd_storage::registry::values::{MemberId, Requester};
 
 pub struct Log {
     entries: Vec<Arc<Proposal>>,
@@ -78,6 +78,15 @@ pub fn is_new(db: &RegistrationDb, batch: &MemberBatch) -> bool {
         let last = (known.incarnation, known.sequence);
         !known.removed && (batch.incarnation, batch.sequence) > last
     })
+}
+
+/// The events of a change that an HTTP client has requested.
+pub fn requested(event: Event) -> Vec<Event> {
+    let client = Requester {
+        address: "10.0.0.9:50000".into(),
+        token: None,
+    };
+    vec![Event::RequestedBy { client }, event]
 }
 
 pub fn entry_of(batches: Vec<MemberBatch>) -> Arc<Proposal> {

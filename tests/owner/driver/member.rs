@@ -10,7 +10,7 @@ use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
 
-use super::log::entry_of;
+use super::log::{entry_of, requested};
 
 pub const BATCH_BUDGET: BatchBudget = BatchBudget {
     first_position: 0,
@@ -141,7 +141,7 @@ impl Member {
     }
 
     pub fn enqueue_request(&mut self, event: Event) {
-        self.requests.push(event);
+        self.requests.extend(requested(event));
         self.is_woken = true;
     }
 

@@ -38,6 +38,8 @@ pub struct Exemptions {
     pub closed_until: Time,
     /// When the member last answered a REGISTER of each name, since it started or installed a snapshot.
     registered_at: [Time; NAME_COUNT],
+    /// When it last applied an event after which it has to create each name again.
+    pub lost_at: [Time; NAME_COUNT],
     /// When it received the last of those that it refused.
     refused_at: [Time; NAME_COUNT],
 }
@@ -53,12 +55,18 @@ impl Exemptions {
         }
     }
 
+    /// When the member last got a reason to keep a name as an orphan; `None` if it never may.
+    fn orphaned_at(&self, name: Name) -> Option<Time> {
+        let at = self.registered_at[name.0].max(self.lost_at[name.0]);
+        (!name.is_ephemeral()).then_some(at)
+    }
+
     pub fn forget_registers(&mut self) {
         (self.registered_at, self.refused_at) = Default::default();
     }
 }
 
-/// Whether a name stays listed without an nsqd.
+/// Whether a name stays listed until somebody deletes it.
 pub fn is_persistent(name: Name) -> bool {
     !name.is_ephemeral() && !name.topic().is_ephemeral()
 }
@@ -170,9 +178,8 @@ impl World {
         let deleted = created.find(|name| {
             let deleted_at = self.checker.delete_requested_at[name.0];
             let since = deleted_at.max(node.resumed_at);
-            !is_persistent(*name)
-                || node.excuses.registered_at[name.0] <= deleted_at
-                    && since + DELETION_DELAY < self.now
+            let orphaned_at = node.excuses.orphaned_at(*name);
+            orphaned_at.is_none_or(|at| at <= deleted_at && since + DELETION_DELAY < self.now)
         });
         if let Some(name) = deleted {
             self.report_violation("returned", format!("{name:?} at node {node_index}"));
@@ -270,8 +277,7 @@ impl World {
                 let has_channel = |channel: &str| {
                     let name = Name::find(topic.topic_text(), Some(channel));
                     sessions.iter().any(|session| wants(session, name))
-                        || is_persistent(name)
-                            && excuses.registered_at[name.0] >= excuses.deleted_at[name.0].max(1)
+                        || excuses.orphaned_at(name) >= Some(excuses.deleted_at[name.0].max(1))
                 };
                 let is_wanted = pending.nsqds.keys().all(has_nsqd)
                     && pending.channels.iter().all(|channel| has_channel(channel));

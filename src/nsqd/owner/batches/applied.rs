@@ -75,6 +75,8 @@ impl Owner {
                 Notification::ChannelNotFound { topic, channel } => {
                     self.remove_overdue_name(&topic, Some(&channel));
                 }
+                Notification::Used { name, .. } => self.outage.orphans_mut().forget(&name),
+                Notification::ChannelsLost(names) => self.keep_lost_names(names),
                 Notification::Away => self.on_own_absence(db),
                 Notification::Revoked { producer, name, at } => {
                     self.on_removed_remotely(producer, name, at, db);

@@ -1,13 +1,15 @@
 //! Keeps pending topics and channels that no session can be expected to claim, and creates them. PURE.
 //!
 //! nsqlookupd keeps a name that is not ephemeral until it is deleted, so that the next nsqd that opens the topic gets
-//! the channel. A pending name therefore outlives its session, as an *orphan*.
+//! the channel. A pending name therefore outlives its session, as an *orphan*. So does a durable channel whose ephemeral
+//! topic has ended only because its last nsqd has gone.
 //!
 //! | what happens | the orphan |
 //! |---|---|
 //! | its session unregisters it, ends or falls silent, or the leader expires its nsqd | is served without an nsqd |
 //! | this member has caught up since | is created, unless the registry lists it already |
-//! | it is deleted over HTTP | is dropped |
+//! | another member's event lists it | is dropped, because later events decide about it |
+//! | it is deleted over HTTP, or its ephemeral topic is unregistered | is dropped |
 //! | a snapshot replaces the registry | is dropped, because the snapshot does not show whether it was deleted |
 //! | the undecided changes reach their limit | is dropped before any session is closed, the oldest first |
 
@@ -93,6 +95,13 @@ impl Orphans {
         }
     }
 
+    /// Drops a name that an applied event has listed.
+    pub(in crate::nsqd::owner) fn forget(&mut self, name: &SharedRegistrationKey) {
+        if self.names.contains(name) {
+            self.names.edit().remove(name);
+        }
+    }
+
     /// Drops a channel, or a topic with its channels.
     pub(super) fn delete(&mut self, topic: &str, channel: Option<&str>) {
         let topic = Arc::from(topic);
@@ -148,13 +157,34 @@ impl Owner {
     ) {
         for name in names {
             let (topic, channel) = &name;
-            let is_persistent =
-                !is_ephemeral(topic) && !channel.as_deref().is_some_and(is_ephemeral);
+            let is_persistent = !is_ephemeral(channel.as_ref().unwrap_or(topic));
             if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
                 self.outage.orphans.insert(self.now.monotonic, name);
             }
         }
         self.drop_excess_orphans();
+    }
+
+    /// Has names created again that an applied event has removed by accident.
+    pub(in crate::nsqd::owner) fn keep_lost_names(
+        &mut self,
+        names: impl IntoIterator<Item = SharedRegistrationKey>,
+    ) {
+        for name in names {
+            // This member has applied all earlier deletions, and repeats a later one. It does not wait to catch up any
+            // further, because the repair of a new nsqd knows only the channels in the registry.
+            self.outage.orphans.insert(MonotonicTime::ZERO, name);
+        }
+        self.drop_excess_orphans();
+    }
+
+    /// Handles an UNREGISTER, which ends an ephemeral topic with all its channels.
+    pub(in crate::nsqd::owner) fn drop_ephemeral_orphans(&mut self, name: &SharedRegistrationKey) {
+        if let (topic, None) = name
+            && is_ephemeral(topic)
+        {
+            self.outage.orphans.delete(topic, None);
+        }
     }
 
     /// Drops orphans until the undecided changes are within their limit, or none is left.

@@ -9,7 +9,7 @@ use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 use tokio::time::Instant;
 
 use super::driver::leader::{MemberMonitor, expiry_events};
-use super::driver::log::{Log, entry_of, leader_entry, reloaded};
+use super::driver::log::{Log, entry_of, leader_entry, reloaded, requested};
 use super::driver::member::{BATCH_BUDGET, BatcherStage, Member};
 use crate::config::NsqdAck;
 use crate::nsqd::owner::{CommandReply, EMPTY_REGISTRY, Now, Owner, OwnerSettings, PendingScope};
@@ -209,7 +209,7 @@ impl Cluster {
             incarnation: 1,
             sequence: last + 1,
             at: self.now().cluster,
-            events: vec![event],
+            events: requested(event),
         };
         self.log.commit(entry_of(vec![batch]));
         self.replicate();

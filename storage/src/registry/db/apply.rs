@@ -304,8 +304,43 @@ impl RegistrationDb {
         let result = self.apply_event(source, event, change_set)?;
         if result.is_ok() {
             self.record_event(source, event, before, change_set)?;
+            self.report_use(source, event, change_set);
         }
         Ok(result)
+    }
+
+    /// Tells the observing member if an accepted event shows that a name is in use.
+    fn report_use(&self, source: EventContext, event: &Event, change_set: &mut ChangeSet) {
+        let Some(observer) = source.observer else {
+            return;
+        };
+        let (topic, channel) = match event {
+            Event::CreateTopic { topic } => (topic, None),
+            Event::CreateChannel { topic, channel } => (topic, Some(channel.as_str())),
+            Event::Claim { topic, channel, .. }
+            | Event::Declare {
+                topic,
+                channel,
+                declared: true,
+                ..
+            }
+            | Event::Pin {
+                topic,
+                channel,
+                pinned: true,
+            } => (topic, channel.as_deref()),
+            _ => return,
+        };
+        let is_news = match event {
+            Event::Claim { producer, .. } => {
+                let attachment = self.attachment_of(observer, producer);
+                !attachment.is_some_and(|number| self.is_present(number))
+            }
+            _ => source.client.is_some(),
+        };
+        if let Some(name) = self.shared_key(topic, channel) {
+            change_set.notify(Notification::Used { name, is_news });
+        }
     }
 
     /// Applies one event. A refused event changes nothing.

@@ -14,6 +14,9 @@ use crate::registry::event::Refusal;
 use crate::registry::rows::{AttachmentNumber, ProducerNumber, TopicRow};
 use crate::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 
+/// Limits the channels that are reported when an ephemeral topic ends, so that the work of one event is bounded.
+const MAX_LOST_CHANNELS: usize = 2_048;
+
 impl RegistrationDb {
     /// REGISTER.
     pub(super) fn claim(
@@ -165,9 +168,13 @@ impl RegistrationDb {
             let topic = topic_mut(&mut self.topics, name)?;
             topic.set_tombstone(name, producer, None, change_set);
         }
-        self.prune_topic_releases(name, producer, change_set)?;
         // Other topics outlive their claims, so that a new nsqd can still learn their channels.
-        if empty && is_ephemeral(name) {
+        let has_ended = empty && is_ephemeral(name);
+        if has_ended && is_leaving {
+            topic_mut(&mut self.topics, name)?.report_lost_channels(name, producer, change_set);
+        }
+        self.prune_topic_releases(name, producer, change_set)?;
+        if has_ended {
             self.remove_topic(name, change_set)?;
         }
         Ok(())
@@ -212,6 +219,26 @@ impl Topic {
         self.channels.insert(channel.into());
         change_set.channel_delta += 1;
         change_set.mark_topic_dirty(name, false);
+    }
+
+    /// Reports the durable channels of an ephemeral topic whose last nsqd is gone. Members of earlier versions must get the
+    /// same registry, so the channels cannot simply stay.
+    fn report_lost_channels(
+        &self,
+        name: &Arc<str>,
+        last_producer: ProducerNumber,
+        change_set: &mut ChangeSet,
+    ) {
+        // Another member has recorded the nsqd's UNREGISTER of the topic, which removes everything.
+        if self.released.contains_key(&(last_producer, None)) {
+            return;
+        }
+        let channels = self.channels.names().take(MAX_LOST_CHANNELS);
+        let durable = channels.filter(|channel| !is_ephemeral(channel));
+        let lost = Vec::from_iter(durable.map(|channel| (name.clone(), Some(channel.clone()))));
+        if !lost.is_empty() {
+            change_set.notify(Notification::ChannelsLost(lost));
+        }
     }
 
     /// Claims the topic for an attachment that has no claim of it.

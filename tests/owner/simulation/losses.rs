@@ -1,0 +1,156 @@
+//! Checks that no durable topic or channel goes that nobody has deleted.
+//!
+//! An entry can remove such a name by accident: with the last nsqd of its ephemeral topic, or with a member's deletion that a
+//! creation has overtaken. The name must then be created again, unless all members that knew of it have started over.
+
+use raftlookupd_storage::event::{Event, Proposal};
+use raftlookupd_storage::registry::values::MemberId;
+
+use super::names::{NAME_COUNT, Name};
+use super::world::World;
+
+/// A member, with an incarnation of it.
+type Keeper = (MemberId, u64);
+
+#[derive(Default)]
+pub struct Losses {
+    was_listed: [bool; NAME_COUNT],
+    /// Whether a client has created the name, and nobody has deleted or unregistered it since.
+    is_requested: [bool; NAME_COUNT],
+    /// For a name that was removed by accident, the members that have to create it again.
+    keepers: [Vec<Keeper>; NAME_COUNT],
+}
+
+/// Who has asked for an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Requester {
+    Client,
+    /// The member, because of a deletion on an nsqd.
+    Nsqd,
+    /// The member, for any other reason.
+    Member,
+}
+
+/// The events of a batch, each with who has asked for it.
+pub fn with_requesters(events: &[Event]) -> impl Iterator<Item = (Requester, &Event)> {
+    let previous = std::iter::once(None).chain(events.iter().map(Some));
+    let requesters = previous.map(|event| match event {
+        Some(Event::RequestedBy { client }) if client.nsqd().is_some() => Requester::Nsqd,
+        Some(Event::RequestedBy { client }) if !client.is_member() => Requester::Client,
+        _ => Requester::Member,
+    });
+    requesters.zip(events)
+}
+
+pub fn deleted_name(event: &Event) -> Option<Name> {
+    match event {
+        Event::DeleteTopic { topic } => Some(Name::find(topic, None)),
+        Event::DeleteChannel { topic, channel } => Some(Name::find(topic, Some(channel))),
+        _ => None,
+    }
+}
+
+pub fn created_name(event: &Event) -> Option<Name> {
+    match event {
+        Event::CreateTopic { topic } => Some(Name::find(topic, None)),
+        Event::CreateChannel { topic, channel } => Some(Name::find(topic, Some(channel))),
+        _ => None,
+    }
+}
+
+/// The name that an event claims or creates.
+pub fn used_name(event: &Event) -> Option<Name> {
+    match event {
+        Event::Claim { topic, channel, .. } => Some(Name::find(topic, channel.as_deref())),
+        _ => created_name(event),
+    }
+}
+
+/// The name whose removal an event justifies, at once or later.
+fn given_up_name(requester: Requester, event: &Event) -> Option<Name> {
+    match event {
+        Event::Release { topic, channel, .. } | Event::ExpireName { topic, channel, .. } => {
+            let name = Name::find(topic, channel.as_deref());
+            (name.is_ephemeral() || !name.is_topic()).then_some(name)
+        }
+        _ => deleted_name(event).filter(|_| requester == Requester::Client),
+    }
+}
+
+impl World {
+    /// Records what an entry is about to justify. Returns the names that it may remove for good.
+    pub fn expect_losses(&mut self, entry: &Proposal) -> Vec<Name> {
+        let losses = &mut self.checker.losses;
+        let mut justified = Vec::new();
+        let batches = entry.batches.iter().filter(|batch| self.log.is_new(batch));
+        let events = batches.flat_map(|batch| {
+            let keeper = Some((batch.member, batch.incarnation));
+            with_requesters(&batch.events).map(move |(requester, event)| (keeper, requester, event))
+        });
+        let leader_events = entry.leader_events.iter();
+        for (keeper, requester, event) in
+            events.chain(leader_events.map(|event| (None, Requester::Member, event)))
+        {
+            if let Some(name) = given_up_name(requester, event) {
+                justified.extend(name.with_channels().map(Name));
+                losses.is_requested[name.with_channels()].fill(false);
+                losses.keepers[name.with_channels()].fill(Vec::new());
+            } else if let Some(name) = deleted_name(event) {
+                // `leftovers` has checked the member's reason when it proposed this.
+                for below in name.with_channels() {
+                    justified.push(Name(below));
+                    losses.keepers[below] =
+                        Vec::from_iter(keeper.filter(|_| losses.is_requested[below]));
+                }
+            } else if let Some(name) =
+                created_name(event).filter(|_| requester == Requester::Client)
+            {
+                losses.is_requested[name.0] = !name.is_ephemeral();
+            }
+        }
+        justified
+    }
+
+    /// Checks the names that an entry has removed.
+    pub fn check_losses(&mut self, justified: &[Name]) {
+        for name in Name::all().filter(|name| !name.is_ephemeral()) {
+            let is_listed = self.is_listed(name);
+            let was_listed =
+                std::mem::replace(&mut self.checker.losses.was_listed[name.0], is_listed);
+            if !was_listed || is_listed || justified.contains(&name) {
+                continue;
+            }
+            if !name.topic().is_ephemeral() {
+                return self
+                    .report_violation("lost", format!("{name:?}, which nobody has deleted"));
+            }
+            // After an UNREGISTER at one member, the topic can end with the claims of the others.
+            if !self.is_unregistered_anywhere(name.topic()) {
+                self.checker.losses.keepers[name.0] = self.incarnations().collect();
+            }
+        }
+    }
+
+    /// Handles an UNREGISTER, which may end an ephemeral topic before its channels are created again.
+    pub fn expect_loss_by_unregister(&mut self, name: Name) {
+        if name.is_ephemeral() {
+            self.checker.losses.keepers[name.with_channels()].fill(Vec::new());
+        }
+    }
+
+    /// Checks at the end that the names which were removed by accident are back.
+    pub fn check_losses_are_undone(&mut self) {
+        let is_owed = |name: &Name| {
+            let keepers = &self.checker.losses.keepers[name.0];
+            self.incarnations().any(|keeper| keepers.contains(&keeper)) && !self.is_listed(*name)
+        };
+        if let Some(name) = Name::all().find(is_owed) {
+            self.report_violation("lost", format!("{name:?} was not created again"));
+        }
+    }
+
+    fn incarnations(&self) -> impl Iterator<Item = Keeper> {
+        let running = self.nodes.iter().filter(|node| node.is_up);
+        running.map(|node| (node.member.id, node.member.incarnation))
+    }
+}
