@@ -55,6 +55,8 @@ pub(crate) struct SessionCounts {
     pub(crate) corrections: u64,
     /// Attachments, topics and channels that could not be committed in time.
     pub(crate) pending: usize,
+    /// Names that this member may be about to delete.
+    pub(crate) leftovers: usize,
     /// Kinds of responses whose pending registrations are cached.
     pub(crate) cached_scans: usize,
 }
@@ -107,6 +109,11 @@ impl SessionMetrics {
             "nsqlookup_pending_registrations",
             "nsqds, topics and channels that this member serves although it could not commit them",
             counts.pending,
+        );
+        encoder.gauge(
+            "nsqlookup_pending_deletions",
+            "Topics and channels that this member is about to delete, because they were deleted on their last nsqd or revived",
+            counts.leftovers,
         );
         encoder.gauge(
             "nsqlookup_pending_cache_entries",

@@ -42,6 +42,7 @@
 //! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
+//! | leftover | it was deleted on its last nsqd, or revived by this member's late event | `leftovers` | is deleted, if 15 s have passed | stays | ends | ends |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
 //! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but not claimed anew, and normally not served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
@@ -59,6 +60,7 @@
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
 //! | What does an applied deletion do? | `on_deleted` in `batches/applied` |
+//! | When does this member delete a name by itself? | the table in `leftovers` |
 //! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
 //!
 //! # Rules
@@ -103,6 +105,7 @@ mod commands;
 mod grace_period;
 mod inherited;
 mod invariants;
+mod leftovers;
 mod outage;
 mod producer;
 mod queries;
@@ -117,13 +120,14 @@ mod withheld;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use crate::config::NsqdAck;
 use batches::Batches;
 use inherited::InheritedAttachments;
+use leftovers::Leftovers;
 use outage::OutageState;
 pub use outage::pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::ProducerState;
@@ -157,6 +161,7 @@ pub struct Owner {
     /// When reads stop waiting for the last withheld REGISTER.
     reads_wait_until: MonotonicTime,
     outage: OutageState,
+    leftovers: Leftovers,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
     effects: Vec<Effect>,
@@ -196,6 +201,7 @@ impl Owner {
             receipts: ReceiptQueue::default(),
             reads_wait_until: Duration::ZERO,
             outage: OutageState::default(),
+            leftovers: Leftovers::default(),
             check_cursor: None,
             effects: Vec::new(),
             discarded: Vec::new(),
@@ -250,6 +256,7 @@ impl Owner {
         self.batches.abandon_in_flight(now.monotonic);
         if replaced {
             self.producers.clear();
+            self.leftovers = Leftovers::default();
             self.dequeue_forgotten();
             self.waiting.clear();
             let sessions = self.sessions.take_all();
@@ -403,6 +410,10 @@ pub enum Effect {
     Unlisted(Vec<Arc<ProducerId>>),
     /// An nsqd spends most of its time waiting for commits. Reported once for each session.
     NsqdHeldUp(ProducerId),
+    /// A name was deleted from the registry: because it was deleted on this nsqd, or because this member had revived it.
+    LeftoverDeleted(SharedRegistrationKey, Option<Arc<ProducerId>>),
+    /// A name that was deleted stays in the registry, because too many others wait for their deletion.
+    TooManyLeftovers,
 }
 
 /// Who has ended a connection.
@@ -444,6 +455,8 @@ pub struct OwnerCounts {
     pub inherited: usize,
     /// Attachments, topics and channels that could not be committed in time.
     pub pending: usize,
+    /// Names that this member may be about to delete.
+    pub leftovers: usize,
 }
 
 impl Owner {
@@ -465,6 +478,7 @@ impl Owner {
                 db.inherited_count(local.member, local.incarnation)
             }),
             pending: db.map_or(0, |db| self.count_pending(db)),
+            leftovers: self.leftovers.len(),
         }
     }
 }

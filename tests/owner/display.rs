@@ -51,6 +51,7 @@ pub fn format_event(event: &Event) -> String {
             format!("expire {} {name}", producer.broadcast_address)
         }
         Event::RemoveMember { member } => format!("remove member {member}"),
+        Event::RequestedBy { client } => format!("by {}", client.address),
         Event::Sweep => "sweep".to_string(),
         other => format!("{other:?}"),
     }

@@ -20,6 +20,7 @@
 //! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim, and no other name goes that nobody has deleted ([`losses`]).
+//! - A member deletes a name only if it was deleted on its last nsqd, or revived after a deletion ([`leftovers`]).
 //! - After each step, the owner's own invariants hold.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -33,6 +34,7 @@ mod actions;
 mod checks;
 mod connection;
 mod deletions;
+mod leftovers;
 mod losses;
 mod names;
 mod node;
@@ -52,7 +54,10 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Instant;
 
-use actions::{Conditions, TimedAction, generate_actions, generate_racing_deletions};
+use actions::{
+    Conditions, TimedAction, generate_actions, generate_deletions_on_nsqds,
+    generate_racing_deletions,
+};
 use raftlookupd::config::NsqdAck;
 use raftlookupd_test_kit::sample;
 use raftlookupd_test_kit::seeds;
@@ -144,6 +149,22 @@ fn no_deletion_overtakes_a_register_that_was_answered_on_receipt_sampled() {
         if let Some(Violation { kind, text }) =
             failure_of(conditions, &generate_racing_deletions(seed))
         {
+            panic!("seed {seed}: {kind}: {text}");
+        }
+    }
+}
+
+#[test]
+fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
+    for seed in 0..sample::count(5, 40) {
+        let conditions = Conditions {
+            has_duplicate_addresses: false,
+            has_slow_links: false,
+            ..Conditions::from_seed(seed)
+        };
+        let mut world = world::run(conditions, generate_deletions_on_nsqds(seed), false);
+        world.check_no_leftovers();
+        if let Some(Violation { kind, text }) = world.violation {
             panic!("seed {seed}: {kind}: {text}");
         }
     }

@@ -7,7 +7,9 @@ use std::time::Instant;
 
 use raftlookupd_raft::owner::{BatchBudget, DisconnectTimes, SessionOwner};
 use raftlookupd_raft::storage::event::{Event, Refusal};
-use raftlookupd_raft::storage::registry::db::{Notification, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    Notification, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::{LogRateLimiter, NodeHandle};
 use tokio::sync::{oneshot, watch};
@@ -41,7 +43,7 @@ pub(super) struct OwnerState {
     /// The cluster's time as last known here, and when that was.
     clock: (UnixMillis, Instant),
     pub(super) duplicate_warnings: usize,
-    held_up_warnings: LogRateLimiter,
+    warnings: LogRateLimiter,
 }
 
 impl OwnerState {
@@ -56,7 +58,7 @@ impl OwnerState {
             started_at: Instant::now(),
             clock: (unix_millis(), Instant::now()),
             duplicate_warnings: 0,
-            held_up_warnings: LogRateLimiter::default(),
+            warnings: LogRateLimiter::default(),
         }
     }
 
@@ -124,6 +126,8 @@ impl OwnerState {
                 Effect::Abandoned { count } => self.count_abandoned(count),
                 Effect::Unlisted(producers) => log_unlisted(&producers),
                 Effect::NsqdHeldUp(producer) => self.log_held_up(&producer),
+                Effect::LeftoverDeleted(name, nsqd) => log_deletion(&name, nsqd.as_deref()),
+                Effect::TooManyLeftovers => self.log_too_many_leftovers(),
             }
         }
     }
@@ -155,11 +159,20 @@ impl OwnerState {
     fn log_held_up(&self, producer: &ProducerId) {
         let producer = producer_address(producer);
         // The limit on the number of keys keeps a whole fleet from flooding the log.
-        if self.held_up_warnings.allows(&producer) {
+        if self.warnings.allows(&producer) {
             tracing::warn!(
                 %producer,
                 "an nsqd spends most of its time waiting for commits, so its new topics are listed late, and \
                  channels can miss their first messages; remove --nsqd-ack=commit"
+            );
+        }
+    }
+
+    fn log_too_many_leftovers(&self) {
+        if self.warnings.allows("leftovers") {
+            tracing::warn!(
+                "too many channels were deleted on the nsqds at once, so some stay in the registry; \
+                 `raftlookupd idle` lists them"
             );
         }
     }
@@ -182,6 +195,23 @@ impl OwnerState {
         for _ in 0..count {
             self.metrics.record_session_event(SessionEvent::Abandoned);
         }
+    }
+}
+
+fn log_deletion((topic, channel): &SharedRegistrationKey, nsqd: Option<&ProducerId>) {
+    let (topic, channel) = (&**topic, channel.as_deref());
+    match nsqd.map(producer_address) {
+        Some(nsqd) => tracing::info!(
+            topic,
+            channel,
+            nsqd,
+            "deleted a channel from the registry, because it was deleted on its last nsqd"
+        ),
+        None => tracing::info!(
+            topic,
+            channel,
+            "repeated a deletion, because a late registration had undone it"
+        ),
     }
 }
 

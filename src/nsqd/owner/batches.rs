@@ -59,6 +59,8 @@ struct InFlightBatch {
     unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
     /// The orphans that this batch creates, after its changes.
     orphans: Vec<SharedRegistrationKey>,
+    /// Whether it ends with the deletions of leftovers.
+    has_deletions: bool,
     started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<MonotonicTime>,
@@ -118,6 +120,12 @@ impl Batches {
         claims
     }
 
+    /// Whether a batch in flight creates this name, or a channel of it, as an orphan.
+    pub(super) fn is_creating(&self, (topic, channel): &SharedRegistrationKey) -> bool {
+        let mut orphans = self.in_flight.iter().flat_map(|batch| &batch.orphans);
+        orphans.any(|(other, sub)| other == topic && (channel.is_none() || sub == channel))
+    }
+
     /// The receipts of the batches in flight, the oldest first.
     pub(super) fn receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.in_flight.iter().flat_map(|batch| &batch.receipts)
@@ -173,9 +181,18 @@ impl Batches {
 impl Owner {
     /// Whether there may be something to propose.
     pub fn has_work(&self) -> bool {
-        let can_create = self.outage.orphans().is_due() && !self.batches.was_removals_only;
-        (!self.batches.producer_queue.is_empty() || !self.receipts.is_empty() || can_create)
+        (!self.batches.producer_queue.is_empty()
+            || !self.receipts.is_empty()
+            || self.can_create_orphans()
+            || self.can_delete_leftovers())
             && self.batches.has_room()
+    }
+
+    /// Whether the next batch may create orphans. One that is still listed may be about to go with this member's deletion.
+    fn can_create_orphans(&self) -> bool {
+        self.outage.orphans().is_due()
+            && !self.batches.was_removals_only
+            && !self.leftovers.is_deleting()
     }
 
     /// Whether any change waits to be proposed or applied.

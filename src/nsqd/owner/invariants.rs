@@ -18,6 +18,8 @@ impl Owner {
         self.check_receipt_invariants();
         self.check_waiting_invariants();
         self.check_outage_invariants();
+        self.leftovers
+            .check_invariants(|session| self.sessions.get(&session).is_some());
     }
 
     fn check_sessions_of_producers(&self) {

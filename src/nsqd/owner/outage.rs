@@ -65,6 +65,11 @@ impl OutageState {
         }
     }
 
+    /// Whether this member had no quorum at the last tick.
+    pub(super) fn is_ongoing(&self) -> bool {
+        *self.is_ongoing
+    }
+
     pub(super) fn orphans(&self) -> &Orphans {
         &self.orphans
     }

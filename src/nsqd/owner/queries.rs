@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::{HttpOrigin, ProducerId};
+use raftlookupd_raft::storage::registry::values::{HttpOrigin, ProducerId, is_ephemeral};
 
 use super::session::Session;
 use super::{MonotonicTime, Owner, SessionId};
@@ -126,4 +126,9 @@ impl Owner {
 
 pub(super) fn is_listed((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> bool {
     db.shared_key(topic, channel.as_deref()).is_some()
+}
+
+/// Whether a name outlives its nsqds. A durable channel does so in an ephemeral topic too.
+pub(super) fn is_persistent((topic, channel): &SharedRegistrationKey) -> bool {
+    !is_ephemeral(channel.as_ref().unwrap_or(topic))
 }

@@ -195,6 +195,13 @@ pub enum Notification {
         /// The producers whose claims at the member were removed with it.
         holders: Vec<ProducerId>,
     },
+    /// A member has deleted a listed topic or channel that it took for idle.
+    DeletedByMember {
+        /// The name.
+        name: SharedRegistrationKey,
+        /// The producers whose claims at the observing member had overtaken the deletion, and were removed with the name.
+        holders: Vec<ProducerId>,
+    },
     /// A channel was to be deleted over HTTP, but is not listed. The member may be serving it as pending.
     ChannelNotFound {
         /// The topic.
@@ -268,6 +275,11 @@ struct BatchOrigin {
 }
 
 impl EventContext<'_> {
+    /// Whether no client has asked for the event, which is a member's own deletion.
+    fn is_by_member(self) -> bool {
+        self.client.is_some_and(Requester::is_member)
+    }
+
     /// Records a notification, if notifications are collected for the affected member.
     fn notify_member(
         self,

@@ -185,6 +185,26 @@ pub fn generate_racing_deletions(seed: u64) -> Vec<TimedAction> {
     actions
 }
 
+/// Generates only channels that come and go on the nsqds, and creations over HTTP, while no member fails. In the end, all
+/// nsqds delete their channels at about the same time.
+pub fn generate_deletions_on_nsqds(seed: u64) -> Vec<TimedAction> {
+    let mut rng = Random::new(seed, 1);
+    let mut actions = Vec::new();
+    let channels = [0, 1, 2].map(|topic| Name::new(topic, Some(0)));
+    for at in (4_000..80_000).step_by(2_000) {
+        let (nsqd, name) = (rng.index(NSQD_COUNT), rng.pick(&channels));
+        let creation = Action::Http(rng.index(MEMBER_COUNT), HttpRequest::Create, name);
+        let (create, drop) = (Action::CreateName(nsqd, name), Action::DropName(nsqd, name));
+        actions.push((at, rng.pick(&[creation, create, create, drop, drop, drop])));
+    }
+    for nsqd in 0..NSQD_COUNT {
+        let drop = |name| (85_000 + rng.between(0, 20), Action::DropName(nsqd, name));
+        actions.extend(channels.map(drop));
+    }
+    actions.sort_by_key(|(at, _)| *at);
+    actions
+}
+
 /// Generates restarts after which a member no longer knows what its nsqds have sent to it.
 fn generate_restarts(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
     let member = rng.index(MEMBER_COUNT);

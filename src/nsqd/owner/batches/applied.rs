@@ -74,8 +74,12 @@ impl Owner {
                 } => self.on_deleted(&topic, channel.as_ref(), holders),
                 Notification::ChannelNotFound { topic, channel } => {
                     self.remove_overdue_name(&topic, Some(&channel));
+                    self.track_revival(&(topic, Some(channel)));
                 }
-                Notification::Used { name, .. } => self.outage.orphans_mut().forget(&name),
+                Notification::DeletedByMember { name, holders } => {
+                    self.on_deleted_by_member(name, holders);
+                }
+                Notification::Used { name, is_news } => self.on_used(name, is_news),
                 Notification::ChannelsLost(names) => self.keep_lost_names(names),
                 Notification::Away => self.on_own_absence(db),
                 Notification::Revoked { producer, name, at } => {
@@ -122,7 +126,11 @@ impl Owner {
         for (id, name) in batch.unconfirmed {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
+        if batch.has_deletions {
+            self.leftovers.on_deletions_applied();
+        }
         for name in batch.orphans {
+            self.check_created_leftovers(&name);
             self.outage
                 .orphans_mut()
                 .forget_or_requeue(self.now.monotonic, name, db);
@@ -232,7 +240,7 @@ impl Owner {
                     }
                 }
             }
-            ProposedChange::Released(..) => {}
+            ProposedChange::Released(_, name) => self.check_released_leftovers(&id, &name, db),
         }
         if disagrees && let Some(producer) = self.producers.get_mut(&id) {
             // Retry, but not at once: whatever undid the change may do so every time.
@@ -313,6 +321,7 @@ impl Owner {
         channel: Option<&Arc<str>>,
         holders: Vec<ProducerId>,
     ) {
+        self.track_revival(&(topic.clone(), channel.cloned()));
         self.remove_overdue_name(topic, channel.map(|channel| &**channel));
         if channel.is_none() {
             self.delete_withheld(topic);

@@ -1,4 +1,5 @@
-//! Builds the next batch from the receipts, the differences between wanted and recorded names, and the orphans. PURE.
+//! Builds the next batch from the receipts, the differences between wanted and recorded names, the orphans and the
+//! leftovers. PURE.
 
 use std::sync::Arc;
 
@@ -97,8 +98,14 @@ impl Owner {
             self.repeat_one_claim(&mut builder);
         }
         self.remember_replaced_attachments(&builder);
-        // Last, because a refusal is matched to its change by position, and orphans have no changes.
+        // Last, because a refusal is matched to its change by position, and orphans and deletions have no changes.
         let orphans = self.create_orphans(&mut builder);
+        let mut deletions = Vec::new();
+        if self.batches.has_room() && builder.has_room() && self.can_delete_leftovers() {
+            deletions = self.propose_deletions(budget.max_bytes - builder.bytes, db);
+        }
+        let has_deletions = !deletions.is_empty();
+        builder.events.append(&mut deletions);
         if !builder.events.is_empty() {
             self.batches.in_flight.push_back(InFlightBatch {
                 sequence,
@@ -108,6 +115,7 @@ impl Owner {
                 last_register: self.sessions.last_register(),
                 unconfirmed: builder.names_to_confirm,
                 orphans,
+                has_deletions,
                 started: self.start_sample(db),
                 committed_at: None,
                 is_overdue: false,
@@ -201,10 +209,10 @@ impl Owner {
     /// Adds the creations of the orphans that are due, as far as the batch has room. Returns their names.
     fn create_orphans(&mut self, builder: &mut BatchBuilder<'_>) -> Vec<SharedRegistrationKey> {
         let mut created = Vec::new();
-        if builder.budget.removals_only || !self.batches.has_room() {
+        if !self.batches.has_room() {
             return created;
         }
-        while builder.has_room() && builder.comparisons_left > 0 && self.outage.orphans().is_due() {
+        while builder.has_room() && builder.comparisons_left > 0 && self.can_create_orphans() {
             builder.comparisons_left -= 1;
             let Some(name) = self.outage.orphans_mut().pop_due() else {
                 continue;
@@ -243,6 +251,10 @@ impl Owner {
             }
             // The orphan may have been deleted since. It is queued again, until this member has caught up.
             Event::CreateTopic { .. } | Event::CreateChannel { .. } => true,
+            // The leftover may be in use again. It is examined again once the batch is applied.
+            Event::RequestedBy { .. } | Event::DeleteTopic { .. } | Event::DeleteChannel { .. } => {
+                true
+            }
             _ => false,
         }
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 
-use crate::nsqd::owner::queries::is_listed;
+use crate::nsqd::owner::queries::{is_listed, is_persistent};
 use crate::nsqd::owner::session::{Session, name_bytes};
 use crate::nsqd::owner::tracked::Tracked;
 use crate::nsqd::owner::{MonotonicTime, Owner};
@@ -156,9 +156,7 @@ impl Owner {
         db: Option<&RegistrationDb>,
     ) {
         for name in names {
-            let (topic, channel) = &name;
-            let is_persistent = !is_ephemeral(channel.as_ref().unwrap_or(topic));
-            if is_persistent && !db.is_some_and(|db| is_listed(&name, db)) {
+            if is_persistent(&name) && !db.is_some_and(|db| is_listed(&name, db)) {
                 self.outage.orphans.insert(self.now.monotonic, name);
             }
         }

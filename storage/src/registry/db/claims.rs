@@ -180,6 +180,17 @@ impl RegistrationDb {
         Ok(())
     }
 
+    /// Whether any nsqd claims a channel, and has not unregistered it at another member.
+    pub fn is_channel_held(&self, topic: &str, channel: &Arc<str>) -> bool {
+        self.topics.get(topic).is_some_and(|topic| {
+            topic
+                .claims_of(Some(channel))
+                .filter_map(|(number, _)| self.attachments.get(&number))
+                .map(|attachment| (attachment.row.producer, Some(channel.clone())))
+                .any(|release| !topic.released.contains_key(&release))
+        })
+    }
+
     /// Whether a live attachment of the producer claims a topic, or a channel of it.
     pub(super) fn is_name_claimed(
         &self,

@@ -322,7 +322,7 @@ impl RegistrationDb {
 
     /// Whether a name is listed, no nsqd has registered it, and nothing pins it. The channels of an idle topic are
     /// removed with it, so they need no mark of their own.
-    fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
+    pub fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
         let Some(found) = self.topics.get(topic) else {
             return false;
         };

@@ -40,6 +40,28 @@ pub(super) fn topic_mut<'a>(
     expect_found(topics.get_mut(name), name, "topic")
 }
 
+fn report_deletion(
+    source: EventContext,
+    topic: &str,
+    channel: Option<&str>,
+    holders: Vec<ProducerId>,
+    change_set: &mut ChangeSet,
+) {
+    source.notify(change_set, || {
+        let (topic, channel) = (topic.into(), channel.map(Into::into));
+        if source.is_by_member() {
+            let name = (topic, channel);
+            Notification::DeletedByMember { name, holders }
+        } else {
+            Notification::Deleted {
+                topic,
+                channel,
+                holders,
+            }
+        }
+    });
+}
+
 impl RegistrationDb {
     pub(super) fn delete_topic(
         &mut self,
@@ -48,13 +70,12 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let holders = self.observed_claimants(source, name, None)?;
-        // The owner is told even if the topic is not listed, because it may serve the topic as pending.
-        source.notify(change_set, || Notification::Deleted {
-            topic: name.into(),
-            channel: None,
-            holders,
-        });
-        if let Some((name, _)) = self.topics.get_key_value(name) {
+        let listed = self.topics.get_key_value(name);
+        // The owner is told of a request even if the topic is not listed, because it may serve the topic as pending.
+        if listed.is_some() || !source.is_by_member() {
+            report_deletion(source, name, None, holders, change_set);
+        }
+        if let Some((name, _)) = listed {
             let name = name.clone();
             self.remove_topic(&name, change_set)?;
         }
@@ -105,10 +126,12 @@ impl RegistrationDb {
             .filter(|(_, topic)| topic.channels.find(channel).is_some());
         let Some((name, _)) = found else {
             // The owner may still serve the channel as pending.
-            source.notify(change_set, || Notification::ChannelNotFound {
-                topic: topic_name.into(),
-                channel: channel.into(),
-            });
+            if !source.is_by_member() {
+                source.notify(change_set, || Notification::ChannelNotFound {
+                    topic: topic_name.into(),
+                    channel: channel.into(),
+                });
+            }
             // A client that sends the request to each member in turn finds the channel gone at the
             // second.
             let just_deleted = match source.origin {
@@ -127,11 +150,7 @@ impl RegistrationDb {
         let topic = topic_mut(&mut self.topics, &name)?;
         topic.delete_channel(&name, channel, change_set);
         self.remove_channel_releases(&name, channel, change_set)?;
-        source.notify(change_set, || Notification::Deleted {
-            topic: topic_name.into(),
-            channel: Some(channel.into()),
-            holders,
-        });
+        report_deletion(source, topic_name, Some(channel), holders, change_set);
         if let Some(origin) = source.origin {
             self.deleted_channels
                 .insert(origin, topic_name, channel, change_set)?;

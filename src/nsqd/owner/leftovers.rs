@@ -1,0 +1,327 @@
+//! Deletes the names that the registry would keep although somebody has deleted them. PURE.
+//!
+//! A *leftover* is a durable channel that was deleted on its last nsqd, or a name that this member's own late event has
+//! *revived* after its deletion over HTTP. Only the owner can recognize them, because a `Release` in the log also stands
+//! for the names that a restarted nsqd lacks.
+//!
+//! | what happens | a channel that a session has unregistered | a revived name |
+//! |---|---|---|
+//! | the release is applied | goes on waiting if no other nsqd has it, and otherwise stays | is due if it is idle |
+//! | the session sends a PING, at least 15 s later | is due | is due |
+//! | the session unregisters the topic | stays | goes on waiting |
+//! | the session ends | stays | stays |
+//! | anybody registers, creates, declares or pins it | stays | stays |
+//!
+//! A name that is due is deleted if it is idle, which includes that it is neither declared nor pinned. The events of a
+//! deletion have no condition, so whatever overtakes one is recorded again: a claim by its member, and the name by this one.
+
+mod table;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::event::Event;
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
+use raftlookupd_raft::storage::registry::values::{ProducerId, Requester, is_ephemeral};
+
+use super::queries::is_persistent;
+use super::session::name_bytes;
+use super::{Effect, Owner, SessionId};
+use table::{State, WaitingNames};
+
+/// nsqd also unregisters channels right before their topic, and turns its queued REGISTERs into UNREGISTERs when it exits.
+/// A PING this much later rules out both.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
+
+/// A leftover takes less than 500 bytes. Beyond the limit, names stay in the registry.
+const MAX_LEFTOVERS: usize = 100_000;
+
+const MAX_DELETIONS_PER_BATCH: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Leftovers {
+    waiting: WaitingNames,
+    /// The names for the next batches.
+    due: BTreeMap<SharedRegistrationKey, Deletion>,
+    /// The names in the one batch in flight that has deletions.
+    proposed: BTreeMap<SharedRegistrationKey, Deletion>,
+}
+
+#[derive(Debug)]
+struct Deletion {
+    /// The nsqd on which the channel was deleted; `None` for a revived name.
+    nsqd: Option<Arc<ProducerId>>,
+    /// Whether the name has been deleted or used since the proposal, so that it must not be proposed again.
+    is_settled: bool,
+}
+
+impl Leftovers {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.due.len() + self.proposed.len()
+    }
+
+    /// Whether a batch in flight has deletions.
+    pub(super) fn is_deleting(&self) -> bool {
+        !self.proposed.is_empty()
+    }
+
+    pub(super) fn on_session_ended(&mut self, session: SessionId) {
+        self.waiting.take_of_session(session, Duration::MAX);
+    }
+
+    /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Without `is_news`, it may be
+    /// the late commit of the very REGISTER that has made the name a leftover.
+    pub(super) fn on_used(&mut self, name: &SharedRegistrationKey, is_news: bool) {
+        // The REGISTERs of a fleet rarely find anything here.
+        if self.len() == 0 {
+            return;
+        }
+        for name in with_topic(name) {
+            // A use that follows the release in the log is news in any case.
+            self.waiting
+                .remove_if(&name, |state| is_news || state == State::Released);
+            self.due.remove(&name);
+            if let Some(deletion) = self.proposed.get_mut(&name) {
+                deletion.is_settled = true;
+            }
+        }
+    }
+
+    /// Handles the applied batch with the deletions. One that was withdrawn from a retry is proposed again.
+    pub(super) fn on_deletions_applied(&mut self) {
+        let proposed = std::mem::take(&mut self.proposed).into_iter();
+        self.due
+            .extend(proposed.filter(|(_, deletion)| !deletion.is_settled));
+    }
+
+    pub(super) fn check_invariants(&self, is_open: impl Fn(SessionId) -> bool) {
+        self.waiting.check_invariants(is_open);
+    }
+
+    fn set_due(&mut self, name: SharedRegistrationKey, nsqd: Option<Arc<ProducerId>>) {
+        let is_settled = false;
+        self.due.insert(name, Deletion { nsqd, is_settled });
+    }
+}
+
+/// A name and, if it is a channel, its topic.
+fn with_topic(name: &SharedRegistrationKey) -> impl Iterator<Item = SharedRegistrationKey> {
+    let (topic, channel) = name;
+    let topic = channel.as_ref().map(|_| (topic.clone(), None));
+    std::iter::once(name.clone()).chain(topic)
+}
+
+/// How a name becomes a leftover.
+impl Owner {
+    /// Handles an UNREGISTER, before the session forgets the name.
+    pub(super) fn track_unregistered(&mut self, id: SessionId, name: &SharedRegistrationKey) {
+        let (topic, channel) = name;
+        let Some(channel) = channel else {
+            // Its channels have gone only because the topic has.
+            let waiting = &mut self.leftovers.waiting;
+            for (name, state) in waiting.of_topic(id, topic) {
+                if state != State::Revived {
+                    waiting.remove(Some(id), &name);
+                }
+            }
+            return;
+        };
+        let session = self.sessions.get(&id);
+        let had_channel = session.is_some_and(|open| open.claims.contains(topic, Some(channel)));
+        if had_channel && !is_ephemeral(channel) {
+            let state = match self.leftovers.waiting.state(Some(id), name) {
+                Some(State::Revived) => State::Revived,
+                _ => State::Unregistered,
+            };
+            self.add_leftover(Some(id), name.clone(), state);
+        }
+    }
+
+    /// Handles an applied deletion over HTTP, which this member's undecided events may be about to undo.
+    pub(super) fn track_revival(&mut self, name: &SharedRegistrationKey) {
+        let mut late = Vec::from_iter(self.batches.is_creating(name).then_some(None));
+        for (_, producer) in self.changing_producers() {
+            let is_undecided = producer.undecided.affects(name);
+            for id in producer.lifecycle.sessions() {
+                let session = self.sessions.get(id);
+                if is_undecided || session.is_some_and(|open| !open.is_confirmed(name)) {
+                    late.push(Some(*id));
+                }
+            }
+        }
+        for session in late {
+            self.add_leftover(session, name.clone(), State::Revived);
+        }
+    }
+
+    fn add_leftover(
+        &mut self,
+        session: Option<SessionId>,
+        name: SharedRegistrationKey,
+        state: State,
+    ) {
+        if self.leftovers.len() >= MAX_LEFTOVERS {
+            return self.effects.push(Effect::TooManyLeftovers);
+        }
+        self.leftovers
+            .waiting
+            .insert(session, name, state, self.now.monotonic);
+    }
+}
+
+/// When a leftover is due.
+impl Owner {
+    /// Handles this member's applied release.
+    pub(super) fn check_released_leftovers(
+        &mut self,
+        id: &ProducerId,
+        name: &SharedRegistrationKey,
+        db: &RegistrationDb,
+    ) {
+        let Some(producer) = self.producers.get(id).filter(|_| self.leftovers.len() > 0) else {
+            return;
+        };
+        // Otherwise, a later receipt decides about the name.
+        if producer.undecided.contains(name) {
+            return;
+        }
+        for &session in producer.lifecycle.sessions() {
+            let waiting = &mut self.leftovers.waiting;
+            let affected = match name {
+                (topic, None) => waiting.of_topic(session, topic),
+                (_, Some(_)) => {
+                    let state = waiting.state(Some(session), name);
+                    Vec::from_iter(state.map(|state| (name.clone(), state)))
+                }
+            };
+            for (name, state) in affected {
+                let waiting = &mut self.leftovers.waiting;
+                match (state, &name) {
+                    // This is asked now and not at the PING, by which the other nsqd may merely have stopped.
+                    (State::Unregistered, (topic, Some(channel)))
+                        if db.is_channel_held(topic, channel) =>
+                    {
+                        waiting.remove(Some(session), &name);
+                    }
+                    (State::Unregistered, _) => waiting.set_released(session, &name),
+                    (State::Revived, _) if is_idle(&name, db) => {
+                        waiting.remove(Some(session), &name);
+                        self.leftovers.set_due(name, None);
+                    }
+                    (State::Revived | State::Released, _) => {}
+                }
+            }
+        }
+    }
+
+    /// Handles this member's applied creation of an orphan.
+    pub(super) fn check_created_leftovers(&mut self, name: &SharedRegistrationKey) {
+        for name in with_topic(name) {
+            if self.leftovers.waiting.remove(None, &name).is_some() {
+                self.leftovers.set_due(name, None);
+            }
+        }
+    }
+
+    /// Handles a PING, which shows that the nsqd has kept running without the names.
+    pub(super) fn confirm_leftovers(&mut self, session: SessionId, id: &Arc<ProducerId>) {
+        let Some(until) = self.now.monotonic.checked_sub(CONFIRMATION_DELAY) else {
+            return;
+        };
+        for (name, state) in self.leftovers.waiting.take_of_session(session, until) {
+            match state {
+                State::Released => self.leftovers.set_due(name, Some(id.clone())),
+                State::Revived => self.leftovers.set_due(name, None),
+                // Without its release, it is still unknown whether another nsqd has the channel. The release may be
+                // waiting for a quorum.
+                State::Unregistered if self.is_busy() => {
+                    self.add_leftover(Some(session), name, state);
+                }
+                State::Unregistered => {}
+            }
+        }
+    }
+}
+
+fn is_idle((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> bool {
+    db.is_idle(topic, channel.as_deref())
+}
+
+/// The deletion of a leftover.
+impl Owner {
+    /// Whether the next batch may have deletions. An old registry could lack a claim or a pin.
+    pub(super) fn can_delete_leftovers(&self) -> bool {
+        !self.leftovers.due.is_empty()
+            && !self.leftovers.is_deleting()
+            && !self.outage.is_ongoing()
+            && !self.batches.was_removals_only()
+    }
+
+    /// Returns the events that delete the next leftovers, as far as they fit into this many bytes.
+    pub(super) fn propose_deletions(
+        &mut self,
+        max_bytes: usize,
+        db: &RegistrationDb,
+    ) -> Vec<Event> {
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        for _ in 0..MAX_DELETIONS_PER_BATCH {
+            let Some(next) = self
+                .leftovers
+                .due
+                .first_entry()
+                .filter(|_| bytes < max_bytes)
+            else {
+                break;
+            };
+            let (name, deletion) = next.remove_entry();
+            if !is_idle(&name, db) {
+                continue;
+            }
+            let client = Requester::member(deletion.nsqd.as_deref());
+            bytes += name_bytes(&name) + client.address.len();
+            events.push(Event::RequestedBy { client });
+            let (topic, channel) = &name;
+            let topic = topic.to_string();
+            events.push(match channel.as_deref().map(String::from) {
+                Some(channel) => Event::DeleteChannel { topic, channel },
+                None => Event::DeleteTopic { topic },
+            });
+            self.leftovers.proposed.insert(name, deletion);
+        }
+        events
+    }
+
+    /// Handles an applied event that has used a name.
+    pub(super) fn on_used(&mut self, name: SharedRegistrationKey, is_news: bool) {
+        self.leftovers.on_used(&name, is_news);
+        let is_proposed = |name| self.leftovers.proposed.contains_key(&name);
+        if !self.leftovers.is_deleting() || !with_topic(&name).any(is_proposed) {
+            self.outage.orphans_mut().forget(&name);
+        } else if is_news && is_persistent(&name) {
+            // The event has overtaken this member's deletion, which will undo it.
+            self.keep_lost_names([name]);
+        }
+    }
+
+    /// Handles any member's applied deletion. Unlike a client's, it takes nothing from the sessions.
+    pub(super) fn on_deleted_by_member(
+        &mut self,
+        name: SharedRegistrationKey,
+        holders: Vec<ProducerId>,
+    ) {
+        for holder in holders {
+            let id = self.intern_id(holder);
+            if let Some(producer) = self.producers.get_mut(&id) {
+                producer.names.start_full_scan();
+                self.enqueue(&id);
+            }
+        }
+        if let Some(deletion) = self.leftovers.proposed.get_mut(&name)
+            && !std::mem::replace(&mut deletion.is_settled, true)
+        {
+            let nsqd = deletion.nsqd.clone();
+            self.effects.push(Effect::LeftoverDeleted(name, nsqd));
+        }
+    }
+}
