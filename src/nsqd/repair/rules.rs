@@ -115,8 +115,8 @@ pub(super) fn find_unfinished_pause(
     stats: &TopicStats,
     listed: &BTreeSet<String>,
 ) -> Option<UnfinishedPause> {
-    // A repair pauses only for several channels, and before any of them has a message. If the topic still has no channel,
-    // this member's own visit has found that it should get none.
+    // A repair pauses only for several channels, and before any of them has a message. This member's own visit has
+    // created them by now, or has found the first.
     let looks_like_repair =
         listed.len() > 1 && !stats.channels.is_empty() && !stats.has_passed_messages_on();
     if !stats.paused {
@@ -145,7 +145,7 @@ pub(super) fn plan_channels(
     let gets_undeclared = match history {
         // An earlier plan has kept the messages waiting, and is completed as it began.
         _ if pause == Some(UnfinishedPause::Own) => task.paused_for_undeclared,
-        // Only a new topic gets a second look, and its repair creates all channels.
+        // A gap gets no second look, and any other repair creates all channels.
         _ if pause == Some(UnfinishedPause::OfLostMember) => true,
         // No messages wait, and the nsqd may lack a channel on purpose.
         _ if !stats.channels.is_empty() => false,

@@ -35,7 +35,7 @@ use crate::nsqd::owner::SessionId;
 use nsqd::{Nsqd, Priority};
 pub(super) use nsqd::{PriorListing, Task, TaskResult};
 
-/// Limits the topics that wait for a repair, for one session and for all. A name takes less than
+/// Limits the topics that wait for a repair or a second look, for one session and for all. A name takes less than
 /// 300 bytes.
 const MAX_NAMES_PER_SESSION: usize = 10_000;
 const MAX_NAMES: usize = 100_000;
@@ -371,6 +371,11 @@ impl Scheduler {
             result => result,
         };
         self.change(key, |nsqd| nsqd.finish_task(now, task, result)) == Some(true)
+    }
+
+    /// Records that a visit leaves a topic without channels, which therefore needs no second look.
+    pub(super) fn record_stays_empty(&mut self, key: NsqdKey, topic: &str) {
+        self.change(key, |nsqd| nsqd.record_stays_empty(topic));
     }
 
     /// Returns whether the nsqd has begun to fail, or has recovered.

@@ -199,6 +199,10 @@ impl<E: Environment> Visitor<'_, E> {
         // The nsqd may have taken seconds, so the registry is read only now.
         let channels = self.registry_channels(task, stats, pause.is_some()).await;
         let (plan, gets_undeclared) = plan_channels(task, pause, history, uptime, stats, &channels);
+        if stats.channels.is_empty() && plan.channels.is_empty() {
+            self.repair
+                .update(|scheduler, _| scheduler.record_stays_empty(self.visit.key, &task.topic));
+        }
         let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
             return Ok(TaskResult::NoRoom);
         };

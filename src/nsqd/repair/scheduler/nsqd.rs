@@ -23,6 +23,9 @@ const MIN_SILENCE: Duration = Duration::from_secs(5);
 /// How long before its death a member may have last responded, because followers only poll each other.
 const MAX_CONTACT_AGE: Duration = Duration::from_secs(3);
 
+/// How long after the start of a session an nsqd may still be registering the topics that it had by then.
+const GREETING_PERIOD: Duration = Duration::from_secs(10);
+
 /// How long a gap must last. An nsqd registers its channels one at a time.
 const GAP_DELAY: Duration = Duration::from_secs(2);
 
@@ -58,6 +61,7 @@ pub(super) struct Nsqd {
     pub(super) id: ProducerId,
     pub(super) target: Arc<Target>,
     is_connected: bool,
+    opened_at: Time,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     second_looks: BTreeMap<Arc<str>, SecondLook>,
     gaps: BTreeMap<Arc<str>, Gap>,
@@ -79,6 +83,8 @@ struct NewTopic {
     prior_listing: PriorListing,
     /// Whether a visit has found that it needs a pause, and there was no room for the note.
     needs_note: bool,
+    /// Whether a visit has found that it should get no channel, so that no other member pauses it either.
+    stays_empty: bool,
 }
 
 /// A former new topic, which another member may have paused.
@@ -186,6 +192,7 @@ impl Nsqd {
             id: target.producer_id(),
             target: Arc::new(target),
             is_connected,
+            opened_at: now,
             new_topics: BTreeMap::new(),
             second_looks: BTreeMap::new(),
             gaps: BTreeMap::new(),
@@ -222,6 +229,7 @@ impl Nsqd {
                 due_at,
                 prior_listing,
                 needs_note: false,
+                stays_empty: false,
             });
             self.add_task_at(due_at);
         }
@@ -230,9 +238,11 @@ impl Nsqd {
     /// Handles the first channel of a new topic, or the end of its visit.
     fn end_new_topic(&mut self, now: Time, topic: &str) {
         // No member pauses a topic whose nsqd has fetched the channels itself. But another member's delay may have begun
-        // a little earlier.
+        // a little earlier, or much earlier at the start of a session, because an nsqd greets one member after the other.
         if let Some((topic, new_topic)) = self.new_topics.remove_entry(topic)
-            && now + REPAIR_DELAY / 2 >= new_topic.due_at
+            && (now + REPAIR_DELAY / 2 >= new_topic.due_at
+                || now < self.opened_at + GREETING_PERIOD)
+            && !new_topic.stays_empty
         {
             // In whole seconds, so that the topics of a starting nsqd share a few visits.
             let due_at = Duration::from_secs(now.as_secs() + 1) + SECOND_LOOK_DELAY;
@@ -408,6 +418,12 @@ impl Nsqd {
             }
         }
         was_new
+    }
+
+    pub(super) fn record_stays_empty(&mut self, topic: &str) {
+        if let Some(new_topic) = self.new_topics.get_mut(topic) {
+            new_topic.stays_empty = true;
+        }
     }
 
     pub(super) fn on_success(&mut self, now: Time) {

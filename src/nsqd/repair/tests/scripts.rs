@@ -653,6 +653,22 @@ async fn lookups_wait_for_the_repair_of_an_nsqd_that_another_member_still_lists(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rolling_restart_ends_no_pause_of_an_nsqd_that_merely_reconnects() {
+    let world = World::start(0, "");
+    let nsqd = start_waiting_nsqd(&world).await;
+    world.state().nsqds[nsqd].pause_by_operator("orders");
+    world.restart_member(0, Duration::ZERO).await;
+    world.reconnect_to(nsqd, 0);
+    world.run_for(1_000).await;
+    world.restart_member(1, Duration::from_secs(60)).await;
+    world.state().nsqds[nsqd].create_channel("orders", "successor");
+    world.run_for(20_000).await;
+    let nsqd = &world.state().nsqds[nsqd];
+    assert!(nsqd.topics["orders"].paused);
+    assert_eq!(nsqd.channels("orders"), ["successor"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restarted_nsqd_is_repaired_although_a_read_has_failed_once() {
     for request in ["uptime", "stats orders"] {
         let world = World::start(0, "");
