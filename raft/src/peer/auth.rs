@@ -29,8 +29,7 @@ use ring::{digest, hmac};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::peer::identity::handshake::{
-    AUTH_MARKER, ConnectionRefusal, HandshakeError, HandshakeResponse, PROTOCOL_VERSION,
-    PeerIdentity, receive_prelude, send, send_bytes, skip_body,
+    AUTH_MARKER, ConnectionRefusal, HandshakeError, receive_prelude, refuse_anonymously, send_bytes,
 };
 pub use secret::ClusterSecret;
 use stream::AuthenticatedStream;
@@ -232,7 +231,8 @@ pub(crate) async fn authenticate_as_server<S: AsyncRead + AsyncWrite + Unpin>(
     let theirs = match receive_prelude(&mut stream).await? {
         (AUTH_MARKER, TOKEN_BYTES) => receive(&mut stream).await?,
         (_, length) => {
-            refuse_client_without_secret(&mut stream, length).await?;
+            let refusal = ConnectionRefusal::SecretOnOneSide;
+            refuse_anonymously(&mut stream, length, ANONYMOUS_NAME, refusal).await?;
             return Err(HandshakeError::SecretOnOneSide.into());
         }
     };
@@ -257,27 +257,6 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<[u8; TOKEN
     let mut bytes = [0; TOKEN_BYTES];
     stream.read_exact(&mut bytes).await?;
     Ok(bytes)
-}
-
-/// Responds to the handshake of a member without a secret, without revealing this member's name.
-async fn refuse_client_without_secret(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    length: usize,
-) -> io::Result<()> {
-    skip_body(stream, length).await?;
-    let handshake_response = HandshakeResponse {
-        from: PeerIdentity {
-            name: ANONYMOUS_NAME.into(),
-            instance: 0,
-            boot_id: 0,
-            cluster_node_id: None,
-            software_version: String::new(),
-            feature_level: 0,
-        },
-        refusal: Some(ConnectionRefusal::SecretOnOneSide),
-        peer_record: None,
-    };
-    send(stream, PROTOCOL_VERSION, &handshake_response).await
 }
 
 #[cfg(test)]

@@ -357,7 +357,15 @@ async fn perform_handshake(
         handshake::send(&mut stream, PROTOCOL_VERSION, handshake_request).await?;
         handshake::receive(&mut stream).await
     };
-    let response = tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await??;
+    let response: HandshakeResponse =
+        tokio::time::timeout(HANDSHAKE_RESPONSE_TIMEOUT, exchange).await??;
+    // This refusal is anonymous, so it tells as little about the process at the address as a failed connection does.
+    if let Some(refusal @ ConnectionRefusal::NotAllowed { .. }) = &response.refusal {
+        return Err(DialError::Failed(
+            io::ErrorKind::PermissionDenied,
+            refusal.to_string(),
+        ));
+    }
     Ok((stream, response))
 }
 

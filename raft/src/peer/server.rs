@@ -7,7 +7,7 @@
 mod limiter;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,6 +34,9 @@ pub(crate) use limiter::{ConnectionLimiter, Slot};
 
 /// Pause after a failed accept, which is most likely caused by a lack of file descriptors.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Limits how many clients outside the allowed networks are being told so. Further ones are just disconnected.
+const MAX_PENDING_REFUSALS: usize = 8;
 
 /// Handles the requests of peers.
 pub(crate) trait RpcService: Send + Sync + 'static {
@@ -116,11 +119,14 @@ impl<S: RpcService> Server<S> {
     pub(crate) async fn serve(self: Arc<Self>, config: ListenerConfig, stop: CancellationToken) {
         let limiter = ConnectionLimiter::new(config.max_guests);
         let mut connections = JoinSet::new();
+        // These take no slots, so that they cannot evict a new member's connection.
+        let mut refusals = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 Some(_) = connections.join_next() => continue,
+                Some(_) = refusals.join_next() => continue,
                 accepted = config.listener.accept(), if connections.len() < config.max_connections => accepted,
             };
             match accepted {
@@ -138,6 +144,11 @@ impl<S: RpcService> Server<S> {
                             "the address is not in --peer-allow",
                             Level::ERROR,
                         );
+                        if refusals.len() < MAX_PENDING_REFUSALS {
+                            let refusal =
+                                refuse_address(stream, config.security.clone(), remote.ip());
+                            refusals.spawn(tokio::time::timeout(HANDSHAKE_TIMEOUT, refusal));
+                        }
                         continue;
                     }
                     let (server, security) = (self.clone(), config.security.clone());
@@ -329,6 +340,18 @@ impl<S: RpcService> Server<S> {
             tokio::time::timeout(CONNECTION_TIMEOUT, frames.send(&frame)).await??;
         }
     }
+}
+
+/// Tells a client that its address is not allowed. A member expects a response only after it has authenticated.
+async fn refuse_address(
+    stream: Box<dyn Stream>,
+    security: Security,
+    source_ip: IpAddr,
+) -> Result<(), HandshakeError> {
+    let mut stream = security.accept(stream).await?;
+    let (_, length) = handshake::receive_prelude(&mut stream).await?;
+    let refusal = ConnectionRefusal::NotAllowed { source_ip };
+    Ok(handshake::refuse_anonymously(&mut stream, length, "", refusal).await?)
 }
 
 /// Whether the client failed to authenticate. Otherwise the connection just broke, as those of port scanners do.

@@ -134,6 +134,7 @@ async fn handshakes_are_unchanged() {
         line(ConnectionRefusal::DialBackFailed { id: 2, address: "h2:4162".into(), reason: "r".into() }, b"\x02\t\x02\x07h2:4162\x01r"),
         line(ConnectionRefusal::SecretOnOneSide, b"\x02\n"),
         line(ConnectionRefusal::Forked, b"\x02\x0b"),
+        line(ConnectionRefusal::NotAllowed { source_ip: [10, 0, 0, 3].into() }, b"\x02\x0c\x00\n\x00\x00\x03"),
     ]);
 }
 

@@ -314,12 +314,23 @@ fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
 }
 
 #[test]
-fn the_peer_allowlist_refuses_other_networks() {
-    let mut cluster = Cluster::prepare(3, &["--peer-allow=127.0.0.0/8"]);
-    cluster.members[2].add_flag("--peer-allow=10.0.0.0/8");
-    cluster.start_all();
-    let message = "the address is not in --peer-allow";
-    cluster.members[2].wait_for_log(message);
+fn a_peer_is_told_that_the_allowlist_lacks_its_address() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&secret, "a secret that is long enough for a cluster").unwrap();
+    let with_secret = format!("--cluster-secret-file={}", secret.path().display());
+    let told =
+        "connections from 127.0.0.1 are refused there, because --peer-allow lacks that address";
+    for flags in [&[][..], &[&*with_secret]] {
+        let mut cluster = Cluster::prepare(3, flags);
+        cluster.members[2].add_flag("--peer-allow=10.0.0.0/8");
+        cluster.start_all();
+        cluster.members[2].wait_for_log("the address is not in --peer-allow");
+        // The refused member says why the cluster does not form.
+        wait_until("the refusal in the status", || {
+            let status = cluster.members[0].get("/cluster/status");
+            status.is_some_and(|status| status.body.contains(told))
+        });
+    }
 }
 
 #[test]

@@ -295,7 +295,9 @@ mod proof {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
     use super::super::*;
-    use crate::peer::identity::handshake::{self, HandshakeRequest, PROTOCOL_VERSION};
+    use crate::peer::identity::handshake::{
+        self, HandshakeRequest, HandshakeResponse, PROTOCOL_VERSION, send,
+    };
     use crate::tests::fixtures::{guest_request, local_identity};
 
     fn secret(letter: &str) -> ClusterSecret {

@@ -11,6 +11,8 @@
 mod admission;
 mod wire;
 
+use std::net::IpAddr;
+
 use raftlookupd_storage::feature_level::FeatureLevel;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
@@ -25,7 +27,7 @@ pub(crate) use admission::{
 };
 pub use wire::MAGIC;
 pub(crate) use wire::{
-    HandshakeError, receive, receive_prelude, receive_request, send, send_bytes, skip_body,
+    HandshakeError, receive, receive_prelude, receive_request, refuse_anonymously, send, send_bytes,
 };
 
 /// Version of the handshake, the frames and the messages.
@@ -38,6 +40,8 @@ pub(crate) const MIN_PROTOCOL_VERSION: u8 = 9;
 /// What to do about members that support no common version.
 const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.16.1 before one of them \
     runs a later release. Alternatively, stop all members and upgrade them together: see docs/upgrading.md";
+
+const ALLOWLIST_FLAG: &str = "--peer-allow";
 
 /// Limits the size of a handshake request or response.
 pub(crate) const MAX_HANDSHAKE_BYTES: usize = 1024;
@@ -148,8 +152,8 @@ pub(crate) enum ConnectionRefusal {
     DuplicateNode { id: MemberId, address: String },
     /// The server could not reach the member at its address, so it cannot verify that the client is that member.
     #[error(
-        "member {id} is recorded at {address}, but cannot be reached there: {reason}. A moved member's new address \
-         is recorded once the leader has reached it. If that does not happen, correct its --peer-broadcast-address"
+        "member {id} is recorded at {address}, but cannot be reached there: {reason}{}",
+        dial_back_advice(reason)
     )]
     DialBackFailed {
         id: MemberId,
@@ -165,6 +169,20 @@ pub(crate) enum ConnectionRefusal {
     /// any other refusal of a dial-back would let the peer count as verified.
     #[error("{}", ConnectionRefusal::ReceiverRolledBack)]
     Forked,
+    /// The server's list of networks lacks this address, from which the connection has come.
+    #[error(
+        "connections from {source_ip} are refused there, because {ALLOWLIST_FLAG} lacks that address"
+    )]
+    NotAllowed { source_ip: IpAddr },
+}
+
+/// What to do about a failed dial-back. A refusal by the list of networks shows that the member's address is right.
+fn dial_back_advice(reason: &str) -> &'static str {
+    if reason.contains(ALLOWLIST_FLAG) {
+        return "";
+    }
+    ". A moved member's new address is recorded once the leader has reached it. If that does not happen, correct its \
+     --peer-broadcast-address"
 }
 
 impl ConnectionRefusal {

@@ -190,6 +190,24 @@ fn the_longest_name_fits_into_a_handshake() {
     assert!(PRELUDE_BYTES + encoded.len() < MAX_HANDSHAKE_BYTES);
 }
 
+#[test]
+fn a_dial_back_that_the_allowlist_has_refused_does_not_blame_the_address() {
+    let describe = |reason: String| {
+        let address = "host1:4162".into();
+        ConnectionRefusal::DialBackFailed {
+            id: 1,
+            address,
+            reason,
+        }
+        .to_string()
+    };
+    let source_ip = [10, 0, 0, 33].into();
+    let refused = describe(ConnectionRefusal::NotAllowed { source_ip }.to_string());
+    assert!(refused.contains("10.0.0.33") && refused.contains("--peer-allow"));
+    assert!(!refused.contains("--peer-broadcast-address"), "{refused}");
+    assert!(describe("timed out".into()).ends_with("correct its --peer-broadcast-address"));
+}
+
 /// The message received from these bytes, and the number of bytes read.
 async fn receive_from(bytes: &[u8]) -> (Result<HandshakeRequest, HandshakeError>, usize) {
     let mut stream = bytes;

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
-    AUTH_MARKER, ConnectionRefusal, HandshakeRequest, MAX_HANDSHAKE_BYTES, MIN_PROTOCOL_VERSION,
-    PROTOCOL_VERSION, UPGRADE_ADVICE,
+    AUTH_MARKER, ConnectionRefusal, HandshakeRequest, HandshakeResponse, MAX_HANDSHAKE_BYTES,
+    MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, PeerIdentity, UPGRADE_ADVICE,
 };
 
 /// The first bytes of the peer protocol, in both directions.
@@ -98,11 +98,32 @@ pub(crate) async fn receive_prelude(
     }
 }
 
-/// Reads the body of a message that will be refused. Closing a socket with unread bytes could discard the response.
-pub(crate) async fn skip_body(
-    stream: &mut (impl AsyncRead + Unpin),
+/// Refuses a request whose body has this length, without decoding it, and without revealing more of this member than
+/// `name`.
+pub(crate) async fn refuse_anonymously(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     length: usize,
+    name: &str,
+    refusal: ConnectionRefusal,
 ) -> io::Result<()> {
+    skip_body(stream, length).await?;
+    let response = HandshakeResponse {
+        from: PeerIdentity {
+            name: name.into(),
+            instance: 0,
+            boot_id: 0,
+            cluster_node_id: None,
+            software_version: String::new(),
+            feature_level: 0,
+        },
+        refusal: Some(refusal),
+        peer_record: None,
+    };
+    send(stream, PROTOCOL_VERSION, &response).await
+}
+
+/// Reads the body of a message that will be refused. Closing a socket with unread bytes could discard the response.
+async fn skip_body(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<()> {
     let mut ignored = [0; MAX_HANDSHAKE_BYTES];
     match ignored.get_mut(..length) {
         Some(rest) => stream.read_exact(rest).await.map(drop),
