@@ -1,7 +1,9 @@
 //! Authorizes HTTP requests with the current tokens of `--auth-file`, which [`security`](crate::security) loads. `file`
-//! (PURE) parses the file, and `rules` (PURE) decides whether a request is allowed.
+//! (PURE) parses the file, and `rules` (PURE) decides whether a request is allowed. Without that file, `local_token` guards
+//! the scope `cluster`.
 
 mod file;
+pub(crate) mod local_token;
 mod rules;
 
 use std::fmt;
@@ -14,7 +16,7 @@ use crate::text::durations::unix_millis;
 #[cfg(test)]
 pub(crate) use rules::InvalidToken;
 pub(crate) use rules::{
-    AccessRules, AuthError, Principal, Scope, check_name, hash_token, hex, sha256,
+    AccessRules, AuthError, Principal, Scope, check_name, hash_token, hex, random_token, sha256,
 };
 
 /// Expiry is checked at least this often, because the system clock may be changed.

@@ -52,6 +52,7 @@ use tower::Service;
 
 use crate::auth::AuthError;
 use crate::auth::AuthFile;
+use crate::auth::local_token::LocalToken;
 use crate::logging::Log;
 use crate::logging::upstream;
 use crate::metrics::Metrics;
@@ -248,6 +249,8 @@ pub(crate) struct AppState {
     pub(crate) request_limiter: Option<RequestLimiter>,
     /// The tokens of HTTP clients; `None` if authorization is disabled.
     pub(crate) auth: Option<Arc<AuthFile>>,
+    /// Guards the scope `cluster` if authorization is disabled.
+    pub(crate) local_token: Arc<LocalToken>,
     /// The log of this process, whose level can be changed.
     pub(crate) log: Log,
     /// The member's metrics.

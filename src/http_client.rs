@@ -5,6 +5,7 @@ pub(crate) mod dial;
 use std::error::Error;
 use std::fmt::Debug;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_rustls::{HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpInfo;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
@@ -24,6 +26,7 @@ use tower::timeout::error::Elapsed as NotConnected;
 use tower::util::BoxCloneSyncService;
 
 use crate::http_client::dial::Dialer;
+use crate::net::address::is_same_machine;
 use crate::security::describe::describe_tls_error;
 use crate::text::durations::format_duration;
 
@@ -53,8 +56,14 @@ pub(crate) trait Authorization: Debug + Send + Sync {
     /// The header for the first attempt of a request; `None` if the request is first tried without one.
     fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue>;
 
-    /// The header for repeating a request that got 401 because it had none.
-    fn header_after_401(&self, method: &Method, url: &Uri) -> &HeaderValue;
+    /// The header with which to repeat a request that had none and got 401.
+    fn header_after_401(&self, method: &Method, url: &Uri) -> Option<&HeaderValue>;
+
+    /// The header with which to repeat a request that a server on this machine has refused with these headers.
+    ///
+    /// # Errors
+    /// Why the header that the server asks for is not available.
+    fn header_for_local_server(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, String>;
 }
 
 /// A response whose body is still arriving.
@@ -76,6 +85,9 @@ pub(crate) enum RequestError {
     /// The request may have arrived, but no complete response did.
     #[error("{0}")]
     ResponseLost(String),
+    /// The server has refused the request, and the credentials that it asks for are not available.
+    #[error("{0}")]
+    NoCredentials(String),
     #[error("responded with {0} and a body of more than {1} bytes")]
     BodyTooLarge(StatusCode, usize),
 }
@@ -188,17 +200,31 @@ impl HttpClient {
         let response = self
             .send_once(method, url.clone(), body.clone(), header)
             .await?;
-        match &self.authorization {
-            // The refused request had no effect, so even a change may be repeated.
-            Some(authorization)
-                if header.is_none() && response.status() == StatusCode::UNAUTHORIZED =>
-            {
-                drop(response);
-                let header = authorization.header_after_401(method, &url);
-                self.send_once(method, url, body, Some(header)).await
-            }
-            _ => Ok(response),
+        let Some(authorization) = &self.authorization else {
+            return Ok(response);
+        };
+        let mut next_header = None;
+        if response.status().is_client_error()
+            && let Some(server) = response.local_server()
+        {
+            let asked_for = authorization.header_for_local_server(response.headers());
+            // The name may have addresses on other machines too, which must not get this header.
+            next_header = asked_for
+                .map_err(RequestError::NoCredentials)?
+                .inspect(|_| self.dialer.pin(&url, server));
         }
+        if next_header.is_none()
+            && header.is_none()
+            && response.status() == StatusCode::UNAUTHORIZED
+        {
+            next_header = authorization.header_after_401(method, &url).cloned();
+        }
+        let Some(header) = next_header else {
+            return Ok(response);
+        };
+        // The refused request had no effect, so even a change may be repeated.
+        drop(response);
+        self.send_once(method, url, body, Some(&header)).await
     }
 
     async fn send_once(
@@ -236,6 +262,13 @@ impl StreamingResponse {
 
     pub(crate) fn headers(&self) -> &HeaderMap {
         self.0.headers()
+    }
+
+    /// The address of the server, if it is on this machine.
+    fn local_server(&self) -> Option<SocketAddr> {
+        let connection = self.0.extensions().get::<HttpInfo>()?;
+        let server = connection.remote_addr();
+        is_same_machine(server, Some(connection.local_addr())).then_some(server)
     }
 
     /// The length of the body, if known.

@@ -24,6 +24,7 @@ use raftlookupd_raft::{
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::auth::local_token::LocalToken;
 use crate::config::{Config, NsqdAck};
 use crate::error::{Error, Result};
 use crate::http::cache::ResponseCache;
@@ -145,6 +146,7 @@ struct Member {
     repair: Option<Arc<ChannelRepair>>,
     broadcast_check: Arc<BroadcastCheck>,
     settings_exchange: SettingsExchange,
+    local_token: Arc<LocalToken>,
     /// The Raft node, as soon as it runs.
     started: Option<NodeHandle>,
     /// The Raft node, as soon as its registry may be served.
@@ -206,6 +208,7 @@ impl Member {
             repair,
             broadcast_check,
             settings_exchange,
+            local_token: Arc::default(),
             started: None,
             loaded,
             service_lock: None,
@@ -260,6 +263,7 @@ impl Member {
                 .max_request_rate_per_client
                 .map(|limit| RequestLimiter::new(limit.try_into().unwrap_or(u32::MAX))),
             auth: security.auth.clone(),
+            local_token: self.local_token.clone(),
             log,
             metrics: metrics.clone(),
             response_pools: ResponsePools::default(),
@@ -298,9 +302,15 @@ impl Member {
             () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
+        self.local_token.set_data_path(&dir);
         self.loaded.send_replace(Some(node.clone()));
+        // Files are written only now, because a start that fails must change nothing on disk.
+        if self.config.auth_file.is_none()
+            && let Err(error) = self.local_token.matches(None).await
+        {
+            tracing::warn!(%error, "backups and membership changes need a token file, which is created once that is possible");
+        }
         if self.repair.is_none() {
-            // Only now, because a start that fails must change nothing on disk.
             let dir = dir.clone();
             let _ = tokio::task::spawn_blocking(move || pause_file::discard_notes(&dir)).await;
         }

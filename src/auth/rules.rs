@@ -169,6 +169,11 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
+/// Generates a token. Its prefix makes it recognizable, for people and for tools that search for leaked secrets.
+pub(crate) fn random_token() -> String {
+    format!("rlk_{}", hex(&rand::random::<[u8; 32]>()))
+}
+
 /// The hash of a token, as in the file.
 pub(crate) fn hash_token(token: &str) -> String {
     format!("{HASH_PREFIX}{}", hex(&sha256(token)))
@@ -195,7 +200,7 @@ fn grants_scope(scopes: &BTreeSet<Scope>, scope: Scope) -> bool {
 }
 
 /// The token in an `Authorization` header; `None` if it has another scheme.
-fn bearer_token(header: &[u8]) -> Option<&[u8]> {
+pub(super) fn bearer_token(header: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = header.split_at_checked(b"Bearer ".len())?;
     scheme
         .eq_ignore_ascii_case(b"Bearer ")

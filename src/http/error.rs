@@ -27,8 +27,11 @@ pub(crate) enum HttpError {
     Auth(AuthError),
     /// A web page of another origin has made a browser request a change.
     CrossOrigin,
-    /// The member has no auth file, and the request needs a scope that then belongs to the member's own machine.
+    /// The member has no auth file, and a request for the scope `debug` comes from elsewhere.
     OwnMachineOnly,
+    /// The member has no auth file, and a request for the scope `cluster` lacks the token in the data path. The text says
+    /// why the member has no such token, if that is the cause.
+    NoLocalToken(Option<String>),
     /// No such path.
     NotFound,
     /// The path only allows these methods.
@@ -103,11 +106,19 @@ impl HttpError {
                     .into(),
             ),
             HttpError::OwnMachineOnly => Some(
-                "only programs on the member's own machine may do this, because the member has no --auth-file: run the \
-                 command on a member's machine, with that member in --endpoints, or give the members an \
-                 auth file and use a token"
+                "only programs on the member's machine, or in its container or pod, may do this, because the member has \
+                 no --auth-file"
                     .into(),
             ),
+            HttpError::NoLocalToken(None) => Some(
+                "this needs the token in the member's data path, because the member has no --auth-file: run the command \
+                 on a member's machine, or in its container or pod, with that member in --endpoints, or send this \
+                 member's local.token, with --token-file or as a Bearer token. Each member has its own"
+                    .into(),
+            ),
+            HttpError::NoLocalToken(Some(error)) => {
+                Some(format!("this needs the token in the member's data path, but the member has none: {error}").into())
+            }
             _ => None,
         }
     }
@@ -125,7 +136,9 @@ impl HttpError {
             HttpError::Auth(AuthError::Unauthorized(..)) => (401, code::UNAUTHORIZED.into()),
             HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
-            HttpError::OwnMachineOnly => (403, code::OWN_MACHINE_ONLY.into()),
+            HttpError::OwnMachineOnly | HttpError::NoLocalToken(_) => {
+                (403, code::OWN_MACHINE_ONLY.into())
+            }
             HttpError::NotFound => (404, code::NOT_FOUND.into()),
             HttpError::UnknownMember(_) => (404, code::MEMBER_NOT_FOUND.into()),
             HttpError::ChangeRefused(_) => (409, code::CHANGE_REFUSED.into()),

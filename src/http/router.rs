@@ -51,19 +51,18 @@ const DEBUG: Option<Scope> = Some(Scope::Debug);
 pub(super) struct AllowedMethods(BTreeMap<&'static str, &'static str>);
 
 /// The routes, with the allowed methods of each path.
-#[derive(Default)]
 struct RouterBuilder {
     router: Router<SharedState>,
     paths: AllowedMethods,
-    /// The tokens, if there are any.
-    auth: Option<Arc<AuthFile>>,
+    state: SharedState,
 }
 
 /// All endpoints of a member, and their paths.
 pub(super) fn router(state: SharedState) -> (Router, Arc<AllowedMethods>) {
     let builder = RouterBuilder {
-        auth: state.auth.clone(),
-        ..RouterBuilder::default()
+        router: Router::new(),
+        paths: AllowedMethods::default(),
+        state: state.clone(),
     };
     let log_level = routing::get(log_level::log_level).put(log_level::set_log_level);
     let routes = builder
@@ -175,16 +174,21 @@ impl RouterBuilder {
         mut methods: MethodRouter<SharedState>,
     ) -> Self {
         // The layer that is added last runs first. Without tokens, anybody may do what nsqlookupd offers.
-        if self.auth.is_none() && matches!(scope, Some(Scope::Cluster | Scope::Debug)) {
-            methods = methods.layer(middleware::from_fn(own_machine::require_own_machine));
-        }
+        methods = match (&self.state.auth, scope) {
+            (None, CLUSTER) => methods.layer(middleware::from_fn_with_state(
+                self.state.clone(),
+                own_machine::require_local_token,
+            )),
+            (None, DEBUG) => methods.layer(middleware::from_fn(own_machine::require_own_machine)),
+            _ => methods,
+        };
         if allow != ALLOW_GET {
             methods = methods.layer(middleware::from_fn(
                 cross_origin::reject_cross_origin_writes,
             ));
         }
         // Without tokens, requests skip this layer.
-        if let (Some(auth), Some(scope)) = (&self.auth, scope) {
+        if let (Some(auth), Some(scope)) = (&self.state.auth, scope) {
             let required = RequiredScope(auth.clone(), scope);
             methods = methods.layer(middleware::from_fn_with_state(required, authorize));
         }

@@ -27,7 +27,11 @@ struct TestMember {
     client: ClientSocket,
     connection: (Arc<TcpStream>, TcpStream),
     _node: watch::Sender<Option<NodeHandle>>,
+    _data_path: tempfile::TempDir,
 }
+
+/// The token in the data path of each [`TestMember`], as a header.
+const LOCAL_TOKEN: (&str, &str) = ("authorization", "Bearer rlk_local");
 
 impl TestMember {
     async fn new() -> TestMember {
@@ -58,6 +62,7 @@ impl TestMember {
             watch_limiter: ConnectionLimiter::new("watchers", 1),
             request_limiter: None,
             auth: None,
+            local_token: Arc::default(),
             repair: None,
             broadcast_check: Arc::default(),
             log,
@@ -70,6 +75,9 @@ impl TestMember {
             node,
             startup: StartupStatus::default(),
         };
+        let data_path = tempfile::tempdir().unwrap();
+        std::fs::write(data_path.path().join("local.token"), "rlk_local\n").unwrap();
+        context.local_token.set_data_path(data_path.path());
         configure(&mut context);
         let (client, server, peer) = ClientSocket::connected_pair().await;
         TestMember {
@@ -77,6 +85,7 @@ impl TestMember {
             client,
             connection: (server, peer),
             _node: loaded,
+            _data_path: data_path,
         }
     }
 
@@ -111,7 +120,10 @@ impl TestMember {
     }
 
     async fn request_with_body(&self, method: &str, target: &str, body: Body) -> TestResponse {
-        let request = Request::builder().method(method).uri(target);
+        let mut request = Request::builder().method(method).uri(target);
+        if self.interface.state.auth.is_none() {
+            request = request.header(LOCAL_TOKEN.0, LOCAL_TOKEN.1);
+        }
         self.send(request.body(body).unwrap()).await
     }
 

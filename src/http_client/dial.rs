@@ -93,6 +93,11 @@ impl Dialer {
         Ok(stream)
     }
 
+    /// Makes later connections to the URL's host use only this address.
+    pub(crate) fn pin(&self, url: &Uri, address: SocketAddr) {
+        self.addresses.lock().insert(host_port(url), vec![address]);
+    }
+
     /// Makes the next request resolve the URL's host again, because the server may have moved.
     pub(crate) fn forget(&self, url: &Uri) {
         self.addresses.lock().remove(&host_port(url));

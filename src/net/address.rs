@@ -19,12 +19,12 @@ pub(crate) fn split_host_port(address: &str) -> Result<(&str, &str), &'static st
     }
 }
 
-/// Whether an accepted connection comes from loopback, or from the address that it was made to. No other machine can
-/// make such a connection.
-pub(crate) fn is_same_machine(source: SocketAddr, destination: Option<SocketAddr>) -> bool {
+/// Whether the remote end of a connection is on loopback, or has the address of the local end. No other machine can be
+/// at such an end.
+pub(crate) fn is_same_machine(remote: SocketAddr, local: Option<SocketAddr>) -> bool {
     // A socket that listens on both families has IPv4-mapped addresses, which the caller may already have converted.
-    let source = source.ip().to_canonical();
-    source.is_loopback() || destination.is_some_and(|address| address.ip().to_canonical() == source)
+    let remote = remote.ip().to_canonical();
+    remote.is_loopback() || local.is_some_and(|local| local.ip().to_canonical() == remote)
 }
 
 /// The port of a valid `host:port`.

@@ -439,7 +439,9 @@ impl NsqdClient {
         require_success(
             port,
             sent.await.map_err(|error| match error {
-                RequestError::NotSent(reason) => NsqdError::Unreachable { port, reason },
+                RequestError::NotSent(reason) | RequestError::NoCredentials(reason) => {
+                    NsqdError::Unreachable { port, reason }
+                }
                 RequestError::ResponseLost(reason) => NsqdError::ResponseLost { port, reason },
                 RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
             })?,

@@ -41,6 +41,9 @@ pub const ROLLBACK_FILE: &str = "rolled-back";
 /// to be unpaused even if that data is set aside or replaced.
 pub const PAUSED_TOPICS_FILE: &str = "paused-topics";
 
+/// The token that stands in for an auth file. It is not among the member's data, and no backup has it.
+pub const LOCAL_TOKEN_FILE: &str = "local.token";
+
 /// The prefix of a conversion's work directory. Only a directory with a marker file belongs to raftlookupd.
 pub(super) const CONVERSION_DIR_PREFIX: &str = "raftlookupd-conversion";
 

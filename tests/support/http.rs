@@ -90,6 +90,7 @@ impl Client {
         response
     }
 
+    /// Sends a request. Like a command, repeats it with the member's token if the member names its file.
     fn exchange(
         &mut self,
         method: &str,
@@ -97,13 +98,30 @@ impl Client {
         body: &str,
         connection: &str,
     ) -> Option<Response> {
+        let response = self.exchange_once(method, target, body, connection, "")?;
+        let Some(file) = response.header("X-Raftlookupd-Token-File") else {
+            return Some(response);
+        };
+        let token = std::fs::read_to_string(file).ok()?;
+        let header = format!("Authorization: Bearer {}\r\n", token.trim());
+        self.exchange_once(method, target, body, connection, &header)
+    }
+
+    fn exchange_once(
+        &mut self,
+        method: &str,
+        target: &str,
+        body: &str,
+        connection: &str,
+        headers: &str,
+    ) -> Option<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => BufReader::new(connect(self.port)?),
         };
         let request = format!(
             "{method} {target} HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n\
-             Connection: {connection}\r\n\r\n{body}",
+             Connection: {connection}\r\n{headers}\r\n{body}",
             body.len()
         );
         stream.get_mut().write_all(request.as_bytes()).ok()?;

@@ -40,12 +40,16 @@ impl CommandRun {
 
     /// Checks that the command has succeeded, and how often it has printed a text to either stream.
     pub(super) fn expect_text(&self, text: &str, expected: usize) -> Result<()> {
-        self.check(self.is_success, "it failed")?;
+        self.expect_success()?;
         let found = self.output.matches(text).count() + self.errors.matches(text).count();
         self.check(
             found == expected,
             &format!("it printed {text:?} {found} times instead of {expected}"),
         )
+    }
+
+    pub(super) fn expect_success(&self) -> Result<()> {
+        self.check(self.is_success, "it failed")
     }
 
     fn check(&self, is_expected: bool, problem: &str) -> Result<()> {

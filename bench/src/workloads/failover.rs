@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::ScenarioContext;
+use super::commands::run_text_command;
 use super::workers::{EtcdGetWorker, EtcdPutWorker, LookupWorker, RegisterWorker, topic_name};
 use crate::clients::etcd::Client;
-use crate::clients::http::post_once;
 use crate::clients::v1::Session;
 use crate::error::{Error, Result};
 use crate::load::{self, Outcome, Worker};
@@ -63,12 +63,11 @@ impl LeaderFault {
             LeaderFault::Stopped => leader.process.signal(Signal::TERM),
             LeaderFault::Paused => leader.process.signal(Signal::STOP),
             LeaderFault::Transferred => {
-                match post_once(leader.http, "/cluster/transfer-leader").await? {
-                    (200, _) => Ok(()),
-                    (_, body) => Err(Error::UnexpectedResponse(
-                        String::from_utf8_lossy(&body).into(),
-                    )),
-                }
+                // The command finds the member's token.
+                let (endpoint, args) = (leader.http, ["cluster", "transfer-leader"]);
+                run_text_command(context, endpoint, &args)
+                    .await?
+                    .expect_success()
             }
         }
     }

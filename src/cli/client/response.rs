@@ -122,6 +122,7 @@ pub(super) fn interpret_error<T>(
 pub(super) fn classify_request_error(method: &Method, error: &RequestError) -> CliError {
     let kind = match error {
         RequestError::NotSent(_) => FailureKind::Unreachable,
+        RequestError::NoCredentials(_) => FailureKind::OwnMachineOnly,
         RequestError::ResponseLost(_) => kind_after_sending(method),
         RequestError::BodyTooLarge(_, limit) => {
             let limit = limit >> 20;

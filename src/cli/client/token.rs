@@ -2,26 +2,39 @@
 //!
 //! `admin.env` gives every later command a powerful token, also a command that names a plain HTTP address. So a token from
 //! an environment that is set up for HTTPS goes to such an address only after a 401. Any other token goes with each request.
+//!
+//! A member without an auth file names the file of its [own token](crate::auth::local_token) instead.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use hyper::header::HeaderValue;
+use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri};
 use parking_lot::Mutex;
+use raftlookupd_raft::storage::own_files::LOCAL_TOKEN_FILE;
+use rustix::fs::{Mode, OFlags};
 
+use crate::auth::local_token::TOKEN_FILE_HEADER;
 use crate::cli::client::credentials::path_in;
 use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::http_client::Authorization;
+use crate::text::escape::escape;
 use crate::text::toml_file::explain_wrapped_secret;
 use crate::text::user_file;
 
 /// How to give a token, for the errors of commands.
 pub(crate) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFTLOOKUPD_TOKEN";
+
+/// Limits how much of a member's token file is read.
+const MAX_TOKEN_BYTES: u64 = 1024;
 
 /// An access token. Clones share what they learn about routes.
 #[derive(Debug, Clone)]
@@ -52,9 +65,7 @@ impl Token {
             required_by: Arc::default(),
         }))
     }
-}
 
-impl Authorization for Token {
     fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
         let is_sent = !self.prefers_https
             || url.scheme() == Some(&Scheme::HTTPS)
@@ -74,6 +85,41 @@ impl Authorization for Token {
         required_by.insert(Route::new(method, url));
         &self.header
     }
+}
+
+impl Authorization for Option<Token> {
+    fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
+        self.as_ref()?.header_for(method, url)
+    }
+
+    fn header_after_401(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
+        Some(self.as_ref()?.header_after_401(method, url))
+    }
+
+    fn header_for_local_server(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, String> {
+        let path = headers.get(TOKEN_FILE_HEADER);
+        let path = path.map(|path| Path::new(OsStr::from_bytes(path.as_bytes())));
+        // Any program on this machine can send this header, and must not get other files in this way.
+        let Some(path) = path.filter(|path| path.ends_with(LOCAL_TOKEN_FILE)) else {
+            return Ok(None);
+        };
+        let token = read_regular_file(path).map_err(|error| {
+            let advice = match error.kind() {
+                ErrorKind::PermissionDenied => "run the command with sudo, or as the member's user",
+                _ => "run the command with sudo, or in the member's container or pod, or pass a copy with --token-file",
+            };
+            let path = escape(&path.to_string_lossy()).to_string();
+            format!("this needs the member's token, but {path} cannot be read: {error}; {advice}")
+        })?;
+        Ok(bearer_header(&token))
+    }
+}
+
+/// Reads the beginning of a file. A link could lead to any other file, and a pipe could block.
+fn read_regular_file(path: &Path) -> io::Result<String> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    io::read_to_string(file.take(MAX_TOKEN_BYTES))
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -145,6 +191,29 @@ mod tests {
             let found = found.as_ref().map(|value| value.to_str().unwrap());
             assert_eq!(found, expected, "{text:?}");
         }
+    }
+
+    #[test]
+    fn only_a_regular_file_named_local_token_is_sent_to_a_server_that_asks() {
+        let dir = tempfile::tempdir().unwrap();
+        let header_for = |name: &str| {
+            let path = HeaderValue::from_bytes(dir.path().join(name).as_os_str().as_bytes());
+            None::<Token>.header_for_local_server(&HeaderMap::from_iter([(
+                TOKEN_FILE_HEADER,
+                path.unwrap(),
+            )]))
+        };
+        let missing = header_for("local.token").unwrap_err();
+        assert!(missing.contains("local.token cannot be read") && missing.contains("sudo"));
+        for name in ["admin.token", "my-local.token"] {
+            std::fs::write(dir.path().join(name), "rlk_1\n").unwrap();
+            assert_eq!(header_for(name), Ok(None));
+        }
+        let token = dir.path().join("local.token");
+        std::os::unix::fs::symlink("admin.token", &token).unwrap();
+        header_for("local.token").unwrap_err();
+        std::fs::rename(dir.path().join("admin.token"), &token).unwrap();
+        assert_eq!(header_for("local.token"), Ok(bearer_header("rlk_1")));
     }
 
     #[test]

@@ -19,12 +19,9 @@ pub(crate) fn member_client(
     headers: HeaderMap,
     token: Option<Token>,
 ) -> HttpClient {
-    let client = HttpClient::new(Dialer::default(), tls, connect_timeout, headers)
-        .with_error_description(describe_unanswered);
-    match token {
-        Some(token) => client.with_authorization(Arc::new(token)),
-        None => client,
-    }
+    HttpClient::new(Dialer::default(), tls, connect_timeout, headers)
+        .with_error_description(describe_unanswered)
+        .with_authorization(Arc::new(token))
 }
 
 /// Describes an error before any response. A member closes a connection without a word if it does not allow the

@@ -1,10 +1,7 @@
 //! Generates the tokens of an auth file.
 
-use crate::auth::{Scope, hash_token, hex};
+use crate::auth::{Scope, hash_token, random_token};
 use crate::cli::output::format_utc;
-
-/// Makes tokens recognizable, for people and for tools that search for leaked secrets.
-const TOKEN_PREFIX: &str = "rlk_";
 
 /// The scopes of an administrator.
 pub(crate) const ALL_SCOPES: [Scope; 4] = [Scope::Read, Scope::Write, Scope::Cluster, Scope::Debug];
@@ -19,7 +16,7 @@ pub(crate) struct NewToken {
 
 /// Generates a token. `expiry` is in milliseconds since 1970.
 pub(crate) fn generate(name: &str, scopes: &[Scope], expiry: Option<u64>) -> NewToken {
-    let secret = format!("{TOKEN_PREFIX}{}", hex(&rand::random::<[u8; 32]>()));
+    let secret = random_token();
     let quoted = |scope: &Scope| format!("\"{}\"", scope.name());
     let scopes = scopes.iter().map(quoted).collect::<Vec<_>>().join(", ");
     let expires = expiry.map(|time| format!("expires = {}\n", format_utc(time)));

@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use raftlookupd_raft::storage::backup::BackupReader;
 use tokio::sync::watch;
 
-use super::TestMember;
+use super::{LOCAL_TOKEN, TestMember};
 use crate::tests::start_single_node;
 
 #[tokio::test]
@@ -19,7 +19,9 @@ async fn a_stale_backup_says_so_and_counts_towards_the_limit_until_it_is_sent() 
     // This member sends one backup at a time.
     let member = TestMember::with_state(|state| state.node = loaded).await;
     let request_backup = || {
-        let request = Request::builder().uri("/cluster/backup?consistency=stale");
+        let request = Request::builder()
+            .uri("/cluster/backup?consistency=stale")
+            .header(LOCAL_TOKEN.0, LOCAL_TOKEN.1);
         let interface = member.interface.clone();
         interface.handle_request(request.body(Body::empty()).unwrap(), member.client.clone())
     };

@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use raftlookupd_raft::NodeHandle;
 use tokio::sync::watch;
 
-use super::TestMember;
+use super::{LOCAL_TOKEN, TestMember};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::SessionId;
 use crate::tests::start_single_node;
@@ -28,6 +28,7 @@ async fn settles_receipt(node: &NodeHandle, method: &str, target: &str) -> bool 
         let request = Request::builder()
             .method(method)
             .uri(target)
+            .header(LOCAL_TOKEN.0, LOCAL_TOKEN.1)
             .body(Body::empty())
             .unwrap();
         let response = member

@@ -90,6 +90,8 @@ fn a_start_drops_cached_data_before_it_reads_a_file() {
                 cached.remove(opened);
                 if let Some(name) = path.strip_prefix(&data_path)
                     && !name.starts_with("sled")
+                    // A lost token is simply replaced.
+                    && name != "local.token"
                     && !dropped.contains(&name)
                 {
                     cached.insert(opened, name);

@@ -314,6 +314,25 @@ fn allowlists_restrict_tcp_clients_and_broadcast_addresses() {
 }
 
 #[test]
+fn without_an_auth_file_a_command_uses_the_token_in_the_data_path() {
+    let mut member = Member::single(&["--log-level=debug"]);
+    member.start_and_wait();
+    let file = member.data_path.join("local.token");
+    let token = wait_for("the token is created", || fs::read_to_string(&file).ok());
+    let backup = member.data_path.with_extension("backup");
+    let args = ["backup", backup.to_str().unwrap()];
+    run_cli(&[member.http_port], &args).expect_code(0);
+    let token = token.trim();
+    assert!(!String::from_utf8_lossy(&fs::read(&backup).unwrap()).contains(token));
+    assert!(!member.log().contains(token));
+
+    // A copy of the token outlasts a restart.
+    member.terminate();
+    member.start_and_wait();
+    assert_eq!(fs::read_to_string(&file).unwrap().trim(), token);
+}
+
+#[test]
 fn a_peer_is_told_that_the_allowlist_lacks_its_address() {
     let secret = tempfile::NamedTempFile::new().unwrap();
     fs::write(&secret, "a secret that is long enough for a cluster").unwrap();

@@ -444,8 +444,8 @@ pub(super) fn error_meaning(error: &HttpError) -> &'static str {
         HttpError::CrossOrigin => {
             "A browser sent the request on behalf of a web page from another origin."
         }
-        HttpError::OwnMachineOnly => {
-            "The member has no auth file, and the request comes from another machine or from a web page."
+        HttpError::OwnMachineOnly | HttpError::NoLocalToken(_) => {
+            "The member has no auth file. The scope `cluster` then needs the token in its `local.token`, and `debug` a program on its machine."
         }
         HttpError::NotFound => "The path does not exist.",
         HttpError::MethodNotAllowed(_) => {
