@@ -179,7 +179,7 @@ pub enum FailureKind {
     Refused,
     /// The token is missing, invalid, or does not allow it.
     AccessDenied,
-    /// The member accepts the request only from its own machine. Another member may accept it.
+    /// The request lacks the token in the member's data path. The command may have that of another member.
     OwnMachineOnly,
     /// A response is larger than the command accepts.
     TooLarge,

@@ -63,7 +63,12 @@ pub(crate) trait Authorization: Debug + Send + Sync {
     ///
     /// # Errors
     /// Why the header that the server asks for is not available.
-    fn header_for_local_server(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, String>;
+    fn header_for_local_server(
+        &self,
+        method: &Method,
+        url: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<Option<HeaderValue>, String>;
 }
 
 /// A response whose body is still arriving.
@@ -207,7 +212,7 @@ impl HttpClient {
         if response.status().is_client_error()
             && let Some(server) = response.local_server()
         {
-            let asked_for = authorization.header_for_local_server(response.headers());
+            let asked_for = authorization.header_for_local_server(method, &url, response.headers());
             // The name may have addresses on other machines too, which must not get this header.
             next_header = asked_for
                 .map_err(RequestError::NoCredentials)?

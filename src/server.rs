@@ -1,5 +1,6 @@
 //! Runs one member: binds its listeners before it changes anything on disk, then loads the registry, serves, and stops.
 
+mod announced_address;
 mod data_path;
 mod listeners;
 mod node_start;
@@ -14,6 +15,7 @@ mod supervisor;
 pub mod system_limits;
 pub(crate) mod systemd;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +48,8 @@ use crate::nsqd::{IdentifyResponse, TcpState};
 use crate::security::InterfaceSecurity;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
 use crate::server::systemd::SystemdNotifier;
-use data_path::{DataPathCandidates, ServiceLock};
+use announced_address::AnnouncedAddress;
+use data_path::DataPathCandidates;
 use listeners::{Listeners, local_address};
 use node_start::{PeerInterface, node_config, start_node};
 use panics::PanicMonitor;
@@ -151,7 +154,6 @@ struct Member {
     started: Option<NodeHandle>,
     /// The Raft node, as soon as its registry may be served.
     loaded: watch::Sender<Option<NodeHandle>>,
-    service_lock: Option<ServiceLock>,
 }
 
 impl Member {
@@ -211,7 +213,6 @@ impl Member {
             local_token: Arc::default(),
             started: None,
             loaded,
-            service_lock: None,
         }
     }
 
@@ -288,33 +289,46 @@ impl Member {
         peers: &PeerInterface,
     ) -> Result<NodeHandle> {
         let config = |data_path| node_config(&self.config, peers, data_path);
-        let (node, dir, lock) = start_node(data_path, config, &self.owner, &peers.startup).await?;
-        self.service_lock = lock;
+        let (node, dir) = start_node(&data_path, config, &self.owner, &peers.startup).await?;
+        data_path.log_choice(&self.config, &dir);
         log_summary(&self.config, &node);
         self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
         if let Some(repair) = &self.repair {
             repair.open_data_path(&dir).await;
         }
+        let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
         let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
         tokio::select! {
             () = node.wait_until_caught_up() => {}
             () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
+        address.unlist_former_nsqds(&node);
         self.local_token.set_data_path(&dir);
         self.loaded.send_replace(Some(node.clone()));
-        // Files are written only now, because a start that fails must change nothing on disk.
-        if self.config.auth_file.is_none()
-            && let Err(error) = self.local_token.matches(None).await
-        {
-            tracing::warn!(%error, "backups and membership changes need a token file, which is created once that is possible");
-        }
-        if self.repair.is_none() {
-            let dir = dir.clone();
-            let _ = tokio::task::spawn_blocking(move || pause_file::discard_notes(&dir)).await;
-        }
+        // Only now, because a start that fails must change nothing on disk, and a slow disk must delay no lookup.
+        self.update_files(node.clone(), dir, address).await;
         Ok(node)
+    }
+
+    /// Brings the files beside the member's data up to date. The member can run without them.
+    async fn update_files(&self, node: NodeHandle, dir: PathBuf, address: AnnouncedAddress) {
+        let has_repairs = self.repair.is_some();
+        let updated = tokio::task::spawn_blocking(move || {
+            if !has_repairs {
+                pause_file::discard_notes(&dir);
+            }
+            address.store(&node)
+        });
+        if let Ok(Err(error)) = updated.await {
+            tracing::warn!(%error, "could not store the announced V1 address; the next start tries again");
+        }
+        if self.config.auth_file.is_none()
+            && let Err(error) = self.local_token.hash().await
+        {
+            tracing::warn!(%error, "could not create the token for backups and membership changes; each such request tries again");
+        }
     }
 
     fn spawn_node_tasks(&self, node: &NodeHandle, tasks: &mut Tasks) {
@@ -336,7 +350,6 @@ impl Member {
         notifier: &SystemdNotifier,
         is_requested: bool,
     ) {
-        drop(self.service_lock);
         if let Some(repair) = self.repair.as_ref().filter(|_| is_requested) {
             repair.stop().await;
         }

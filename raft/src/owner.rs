@@ -34,7 +34,7 @@ pub struct BatchBudget {
 /// reports the change.
 pub trait SessionOwner: Send {
     /// Restores the disconnects that an earlier process of this member could not commit. Called before
-    /// [`on_loaded`](Self::on_loaded).
+    /// the registry is served.
     fn restore_disconnects(&mut self, _disconnects: DisconnectTimes) {}
 
     /// Returns the nsqds whose last session has ended, but whose disconnect is not committed yet.

@@ -39,10 +39,17 @@ impl LocalToken {
         self.path.get().map(PathBuf::as_path)
     }
 
-    /// Whether this `Authorization` header has the token in the file. Creates the file if it is missing.
+    /// Whether this `Authorization` header has the token.
     pub(crate) async fn matches(&self, authorization: Option<&[u8]>) -> Result<bool> {
+        let (expected, sent) = (self.hash().await?, authorization.and_then(bearer_token));
+        let both = expected.zip(sent.map(sha256));
+        Ok(both.is_some_and(|(expected, sent)| sent.ct_eq(&expected).into()))
+    }
+
+    /// The hash of the token in the file, which is created if it is missing; `None` until the member has started.
+    pub(crate) async fn hash(&self) -> Result<Option<[u8; 32]>> {
         let Some(path) = self.path() else {
-            return Ok(false);
+            return Ok(None);
         };
         let (lock, file) = (self.file_lock.clone().lock_owned().await, path.to_owned());
         let read = tokio::task::spawn_blocking(move || {
@@ -50,9 +57,7 @@ impl LocalToken {
             read_or_create(&file)
         });
         let interrupted = |error| Error::io("read", path)(io::Error::other(error));
-        let expected = sha256(read.await.map_err(interrupted)??.trim_ascii());
-        let sent = authorization.and_then(bearer_token);
-        Ok(sent.is_some_and(|sent| sha256(sent).ct_eq(&expected).into()))
+        Ok(Some(sha256(read.await.map_err(interrupted)??.trim_ascii())))
     }
 }
 
@@ -60,7 +65,13 @@ fn read_or_create(path: &Path) -> Result<Vec<u8>> {
     match std::fs::read(path) {
         // An empty token would let everybody in.
         Ok(token) if !token.trim_ascii().is_empty() => return Ok(token),
-        Err(error) if error.kind() != ErrorKind::NotFound => {
+        // A file that is not readable was left by a start as another user, such as root.
+        Err(error)
+            if !matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::PermissionDenied
+            ) =>
+        {
             return Err(Error::io("read", path)(error));
         }
         _ => {}

@@ -4,7 +4,7 @@
 //! | what happens at an endpoint | a read | a change |
 //! |---|---|---|
 //! | no connection, or it is still loading | next endpoint | next endpoint |
-//! | it accepts the request only from its own machine | next endpoint | next endpoint |
+//! | it asks for the token in its data path, which the command lacks | next endpoint | next endpoint |
 //! | it has no quorum | next endpoint; the least stale response is kept | next endpoint |
 //! | 429 | retried there | retried there |
 //! | the response is lost | next endpoint | the outcome is unknown; next endpoint only if it is safe to repeat |

@@ -85,8 +85,8 @@ pub struct Config {
     /// member name, unique in the cluster (default: the hostname)
     #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_member_name)]
     pub(super) name: Option<String>,
-    /// directory for persistent state (default: ./raftlookupd-data; if another process is using it,
-    /// ./raftlookupd-data-PORT with the port of --tcp-address)
+    /// directory for persistent state (default: ./raftlookupd-data; if that belongs to a member with another port in
+    /// --tcp-address, ./raftlookupd-data-PORT)
     #[arg(long, value_name = "string", help_heading = CLUSTER_HEADING, value_parser = parse_dir)]
     pub(crate) data_path: Option<PathBuf>,
     /// initial members as name=host:port,..., with their peer ports; must be the same on every

@@ -6,16 +6,15 @@
 //! | `raftlookupd-data-PORT` | `raftlookupd-data` | used |
 //! |---|---|---|
 //! | exists | | `raftlookupd-data-PORT` |
-//! | | free | `raftlookupd-data` |
-//! | | used by a member that still [serves](ServiceLock) | a new `raftlookupd-data-PORT` |
+//! | | last [announced](super::announced_address) with another port | a new `raftlookupd-data-PORT` |
 //! | | used by another process, for longer than a shutdown takes | a new `raftlookupd-data-PORT` |
+//! | | otherwise | `raftlookupd-data` |
 //!
 //! The port is that of the V1 interface. A member of a larger cluster always uses `raftlookupd-data`.
 //!
 //! A stopping member closes its ports before it releases its data path. So a member that is restarted at once finds the
 //! path in use, and must not start with an empty one instead.
 
-use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,8 +24,10 @@ use raftlookupd_raft::storage;
 use raftlookupd_raft::storage::data_dir::is_in_use;
 use raftlookupd_raft::storage::error::is_out_of_space;
 
+use super::announced_address;
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::net::address::port_of;
 use crate::text::typing_mistakes::{check_new_data_path, find_typing_mistake};
 
 const DEFAULT_DATA_PATH: &str = "raftlookupd-data";
@@ -50,16 +51,20 @@ pub(super) fn check_spelling(config: &Config) -> Result<()> {
 /// The directories that a member may use.
 pub(super) struct DataPathCandidates {
     pub(super) preferred: PathBuf,
-    /// Used if another process holds the preferred directory.
+    /// Used if the preferred directory turns out to be another member's.
     pub(super) fallback: Option<PathBuf>,
+    /// The port of this member's V1 interface; `None` if the system chooses another one at each start.
+    port: Option<u16>,
 }
 
 impl DataPathCandidates {
     /// Chooses the directories for a member whose V1 interface has this port.
-    pub(super) fn choose(config: &Config, port: u16) -> DataPathCandidates {
+    pub(super) fn choose(config: &Config, bound_port: u16) -> DataPathCandidates {
+        let port = (port_of(&config.tcp_address) != Some(0)).then_some(bound_port);
         let only = |preferred| DataPathCandidates {
             preferred,
             fallback: None,
+            port,
         };
         let shared = absolute(Path::new(DEFAULT_DATA_PATH));
         if let Some(given) = &config.data_path {
@@ -68,37 +73,56 @@ impl DataPathCandidates {
         if config.initial_cluster.is_some() {
             return only(shared);
         }
-        let own = absolute(Path::new(&format!("{DEFAULT_DATA_PATH}-{port}")));
-        // A directory in use by a member of a larger cluster cannot be that of this single member's former process.
-        let belongs_to_cluster = || raft::is_single_member(&shared).is_ok_and(|alone| !alone);
-        if own.exists() || is_in_use(&shared) && belongs_to_cluster() {
+        let own = absolute(Path::new(&format!("{DEFAULT_DATA_PATH}-{bound_port}")));
+        let is_anothers = match (raft::is_single_member(&shared), is_in_use(&shared)) {
+            // A directory in use by a member of a larger cluster cannot be that of this single member's former process.
+            (Ok(false), true) => true,
+            // A member that has grown into a cluster must not start a cluster of its own because its V1 port has changed.
+            (Ok(false), false) if config.peer_address.is_some() => false,
+            _ => other_port(&shared, port).is_some(),
+        };
+        if own.exists() || is_anothers {
             return only(own);
         }
         DataPathCandidates {
             preferred: shared,
             fallback: Some(own),
+            port,
+        }
+    }
+
+    /// Whether a member that started at about the same time has taken the preferred directory.
+    pub(super) fn is_preferred_taken(&self) -> bool {
+        // Without a fixed port, no process can be recognized as this member's former one.
+        let stored = stored_port(&self.preferred);
+        self.fallback.is_some() && stored.is_some() && stored != self.port
+    }
+
+    /// Says where the data is. If the operator has only changed the port, the former data may be wanted instead.
+    pub(super) fn log_choice(&self, config: &Config, used: &Path) {
+        tracing::info!("DATA: stored in {}", used.display());
+        let shared = absolute(Path::new(DEFAULT_DATA_PATH));
+        if config.data_path.is_none()
+            && used != shared
+            && let Some(port) = other_port(&shared, self.port)
+        {
+            let shared = shared.display();
+            tracing::info!(
+                "DATA: {shared} belongs to the member with V1 port {port}; if that was this member, start it with \
+                 --data-path={shared}"
+            );
         }
     }
 }
 
-/// A lock on the default directory, which its member releases before it closes its ports. So a process that has bound
-/// its own ports and finds this lock held is not that member's successor, and need not wait for the directory.
-pub(super) struct ServiceLock {
-    _lock: File,
+/// The V1 port that a directory's member has last announced, if it differs from this one.
+fn other_port(dir: &Path, own_port: Option<u16>) -> Option<u16> {
+    let own_port = own_port?;
+    stored_port(dir).filter(|stored| *stored != own_port)
 }
 
-impl ServiceLock {
-    /// Returns `None` if the directory cannot be locked. Other processes then wait as long as a shutdown takes.
-    pub(super) fn acquire(dir: &Path) -> Option<ServiceLock> {
-        let lock = File::open(dir).ok()?;
-        lock.try_lock().ok()?;
-        Some(ServiceLock { _lock: lock })
-    }
-
-    pub(super) fn is_held(dir: &Path) -> bool {
-        let tried = File::open(dir).map(|dir| dir.try_lock_shared());
-        matches!(tried, Ok(Err(TryLockError::WouldBlock)))
-    }
+fn stored_port(dir: &Path) -> Option<u16> {
+    port_of(&announced_address::load(dir)?)
 }
 
 /// The full path, for messages: operators may not know the working directory of a service.
@@ -179,16 +203,6 @@ fn closest_existing_with_owner(path: &Path) -> Option<(&Path, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn service_lock_is_held_until_it_is_dropped() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(!ServiceLock::is_held(dir.path()));
-        let lock = ServiceLock::acquire(dir.path());
-        assert!(ServiceLock::is_held(dir.path()));
-        drop(lock);
-        assert!(!ServiceLock::is_held(dir.path()));
-    }
 
     #[test]
     fn permission_errors_are_explained() {

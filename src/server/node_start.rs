@@ -11,7 +11,7 @@ use raftlookupd_raft::storage::fs::durable::disk_space;
 use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle, StartupStatus, UnusableFiles};
 
 use super::data_path::{
-    DataPathCandidates, ServiceLock, disk_full_error, explain_permission_error, is_locked_error,
+    DataPathCandidates, disk_full_error, explain_permission_error, is_locked_error,
 };
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -45,11 +45,11 @@ const MIN_RETRY_FREE_BYTES: u64 = 1 << 20;
 /// Starts the Raft node on the preferred data path, or on the fallback if another process holds that path. Waits for a
 /// former process of this member to release its path, and for space on a full disk.
 pub(super) async fn start_node(
-    data_path: DataPathCandidates,
+    data_path: &DataPathCandidates,
     config: impl Fn(PathBuf) -> Result<MemberConfig>,
     owner: &OwnerHandle,
     startup: &StartupStatus,
-) -> Result<(NodeHandle, PathBuf, Option<ServiceLock>)> {
+) -> Result<(NodeHandle, PathBuf)> {
     let has_waited_for_space = AtomicBool::new(false);
     let start = async |dir: &Path| loop {
         let started = NodeHandle::start(config(dir.into())?, owner.shared_owner());
@@ -71,10 +71,11 @@ pub(super) async fn start_node(
         let end = Instant::now() + DATA_PATH_RELEASE_TIMEOUT;
         while is_locked_error(&started) && Instant::now() < end {
             tokio::time::sleep(DATA_PATH_POLL_INTERVAL).await;
+            if data_path.is_preferred_taken() {
+                break;
+            }
             if !is_in_use(dir) {
                 started = start(dir).await;
-            } else if data_path.fallback.is_some() && ServiceLock::is_held(dir) {
-                break;
             }
         }
     }
@@ -87,13 +88,7 @@ pub(super) async fn start_node(
         started = start(dir).await;
     }
     let node = started.map_err(|error| explain_permission_error(error, dir))?;
-    tracing::info!("DATA: stored in {}", dir.display());
-    // Never lock a directory that the operator has chosen: an nsqd may share it, and takes the same kind of lock.
-    let lock = data_path
-        .fallback
-        .as_ref()
-        .and_then(|_| ServiceLock::acquire(dir));
-    Ok((node, dir.clone(), lock))
+    Ok((node, dir.clone()))
 }
 
 /// Waits until another start is worth trying. The member keeps running, because it can list its nsqds without a disk.

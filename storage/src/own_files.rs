@@ -41,6 +41,9 @@ pub const ROLLBACK_FILE: &str = "rolled-back";
 /// to be unpaused even if that data is set aside or replaced.
 pub const PAUSED_TOPICS_FILE: &str = "paused-topics";
 
+/// The record with the V1 address that the member has last announced. It is not among the member's data.
+pub const ANNOUNCED_ADDRESS_FILE: &str = "announced-address";
+
 /// The token that stands in for an auth file. It is not among the member's data, and no backup has it.
 pub const LOCAL_TOKEN_FILE: &str = "local.token";
 

@@ -118,6 +118,21 @@ impl NodeHandle {
         self.node.barrier.fail_fast();
     }
 
+    /// Treats all nsqds that earlier processes of this member had as disconnected, unless they have reconnected.
+    pub fn disconnect_inherited_nsqds(&self) {
+        let member = self.node.own_membership.id;
+        let nsqds = self.read(|db| db.attached_producers(member));
+        self.node.uncommitted_disconnects.add(nsqds, self.now());
+    }
+
+    /// Blocks until the disconnects that are not committed yet would survive a restart.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if they cannot be stored.
+    pub fn store_uncommitted_disconnects(&self) -> Result<()> {
+        self.node.uncommitted_disconnects.persist_all()
+    }
+
     /// Whether this member has a registry that was once complete, however old it is.
     pub fn has_registry(&self) -> bool {
         has_registry(&self.node.view, &self.node.state)

@@ -79,7 +79,13 @@ impl UncommittedDisconnects {
         }
     }
 
-    /// Stores all uncommitted disconnects, when the member stops.
+    /// Adds disconnects at this time for those of these nsqds that have no session.
+    pub(crate) fn add(&self, nsqds: Vec<ProducerId>, at: UnixMillis) {
+        let disconnects = nsqds.into_iter().map(|id| (Arc::new(id), at));
+        self.owner.lock().restore_disconnects(disconnects.collect());
+    }
+
+    /// Stores all uncommitted disconnects, however recent.
     pub(crate) fn persist_all(&self) -> Result<()> {
         self.persist(false)
     }

@@ -96,11 +96,21 @@ impl Authorization for Option<Token> {
         Some(self.as_ref()?.header_after_401(method, url))
     }
 
-    fn header_for_local_server(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, String> {
+    fn header_for_local_server(
+        &self,
+        method: &Method,
+        url: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<Option<HeaderValue>, String> {
         let path = headers.get(TOKEN_FILE_HEADER);
         let path = path.map(|path| Path::new(OsStr::from_bytes(path.as_bytes())));
-        // Any program on this machine can send this header, and must not get other files in this way.
-        let Some(path) = path.filter(|path| path.ends_with(LOCAL_TOKEN_FILE)) else {
+        // Any program on this machine can send this header. It must not get other files in this way, nor the token from a
+        // command that does not need it, such as a periodic `status`.
+        let is_token_file = |path: &&Path| path.is_absolute() && path.ends_with(LOCAL_TOKEN_FILE);
+        let Some(path) = path
+            .filter(is_token_file)
+            .filter(|_| needs_cluster_scope(method, url))
+        else {
             return Ok(None);
         };
         let token = read_regular_file(path).map_err(|error| {
@@ -113,6 +123,11 @@ impl Authorization for Option<Token> {
         })?;
         Ok(bearer_header(&token))
     }
+}
+
+fn needs_cluster_scope(method: &Method, url: &Uri) -> bool {
+    let route = url.path().strip_prefix("/cluster/");
+    route.is_some_and(|route| method == Method::POST || route == "backup")
 }
 
 /// Reads the beginning of a file. A link could lead to any other file, and a pipe could block.
@@ -196,13 +211,12 @@ mod tests {
     #[test]
     fn only_a_regular_file_named_local_token_is_sent_to_a_server_that_asks() {
         let dir = tempfile::tempdir().unwrap();
-        let header_for = |name: &str| {
+        let header_at = |url, name: &str| {
             let path = HeaderValue::from_bytes(dir.path().join(name).as_os_str().as_bytes());
-            None::<Token>.header_for_local_server(&HeaderMap::from_iter([(
-                TOKEN_FILE_HEADER,
-                path.unwrap(),
-            )]))
+            let headers = HeaderMap::from_iter([(TOKEN_FILE_HEADER, path.unwrap())]);
+            None::<Token>.header_for_local_server(&Method::GET, &Uri::from_static(url), &headers)
         };
+        let header_for = |name| header_at("http://a:1/cluster/backup", name);
         let missing = header_for("local.token").unwrap_err();
         assert!(missing.contains("local.token cannot be read") && missing.contains("sudo"));
         for name in ["admin.token", "my-local.token"] {
@@ -214,6 +228,10 @@ mod tests {
         header_for("local.token").unwrap_err();
         std::fs::rename(dir.path().join("admin.token"), &token).unwrap();
         assert_eq!(header_for("local.token"), Ok(bearer_header("rlk_1")));
+        assert_eq!(
+            header_at("http://a:1/cluster/status", "local.token"),
+            Ok(None)
+        );
     }
 
     #[test]

@@ -308,7 +308,7 @@ const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated repla
     any request to any member. New routes, arguments and fields may be added. Existing ones change only where users \
     gain from that, and the changelog then has the upgrade step.";
 
-const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, only programs on the member's own machine have the scopes `cluster` and `debug`.";
+const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, the scope `cluster` needs the token in the file `local.token` of the member's data path, and only programs on the member's machine have the scope `debug`.";
 
 /// Removes details of the source: sizes of integers, defaults for omitted fields, and line breaks.
 fn simplify(value: &mut Value) {

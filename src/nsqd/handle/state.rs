@@ -232,6 +232,8 @@ fn producer_address(producer: &ProducerId) -> String {
 impl SessionOwner for OwnerState {
     fn restore_disconnects(&mut self, disconnects: DisconnectTimes) {
         self.owner.restore_disconnects(disconnects);
+        // The very next lookup must omit these nsqds, because a consumer keeps an nsqd that it has found once.
+        self.apply_effects();
     }
 
     fn uncommitted_disconnects(&self) -> DisconnectTimes {

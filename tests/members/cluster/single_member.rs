@@ -87,6 +87,65 @@ fn members_started_in_one_directory_use_separate_data_paths() {
 }
 
 #[test]
+fn the_default_directory_of_a_stopped_member_is_kept_for_its_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut first, mut second] = ["a", "b"].map(|name| member_with_working_dir(dir.path(), name));
+    first.start_and_wait();
+    first.post_ok("/topic/create?topic=kept");
+    first.terminate();
+    second.start_and_wait();
+    assert_eq!(second.wait_for_topics(), [""; 0]);
+    second.wait_for_log(&format!(
+        "belongs to the member with V1 port {}",
+        first.tcp_port
+    ));
+    first.start_and_wait();
+    assert_eq!(first.wait_for_topics(), ["kept"]);
+}
+
+#[test]
+fn a_member_whose_port_the_system_chooses_keeps_the_default_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = member_with_working_dir(dir.path(), "a");
+    member.tcp_port = 0;
+    member.start_and_wait();
+    member.post_ok("/topic/create?topic=kept");
+    member.terminate();
+    member.start_and_wait();
+    assert_eq!(member.wait_for_topics(), ["kept"]);
+}
+
+#[test]
+fn a_member_at_another_address_lists_an_nsqd_only_once_it_has_reconnected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = member_without_peer_address("a", dir.path());
+    member.start_and_wait();
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
+    let listed = Some(vec!["h1".to_string()]);
+    wait_until("the nsqd is listed", || member.lookup("orders") == listed);
+    member.terminate();
+    member.start_and_wait();
+    assert_eq!(member.lookup("orders"), listed);
+
+    let token_file = member.data_path.join("local.token");
+    let token = std::fs::read(&token_file).unwrap();
+    member.terminate();
+    member.tcp_port = free_port();
+    // Each start is killed, perhaps before it has committed anything.
+    for _ in 0..2 {
+        member.start_and_wait();
+        assert_eq!(member.lookup("orders"), Some(Vec::new()));
+        member.kill();
+    }
+    member.start_and_wait();
+    let _nsqd = member.register_nsqd("h1", "orders", "billing");
+    wait_until("the nsqd is listed", || member.lookup("orders") == listed);
+    wait_until("the token is new", || {
+        std::fs::read(&token_file).is_ok_and(|new| new != token)
+    });
+}
+
+#[test]
 fn sighup_does_not_stop_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = member_without_peer_address("a", dir.path());

@@ -178,6 +178,23 @@ impl RegistrationDb {
         }
     }
 
+    /// Producers that have an attachment at a member.
+    pub fn attached_producers(&self, member: MemberId) -> Vec<ProducerId> {
+        let attachments = self
+            .members
+            .get(&member)
+            .into_iter()
+            .flat_map(|known| &known.attachments);
+        attachments
+            .filter_map(|(_, number)| self.producer_of(*number))
+            .collect()
+    }
+
+    fn producer_of(&self, attachment: AttachmentNumber) -> Option<ProducerId> {
+        let attachment = self.attachments.get(&attachment)?;
+        Some(self.producers.get(&attachment.row.producer)?.row.id.clone())
+    }
+
     /// Producers whose attachments at a member date from before this incarnation and have had time to reconnect: the
     /// first start after the attachment was at `started_until` or earlier. Returns at most `limit`.
     pub fn abandoned_producers(
@@ -198,9 +215,7 @@ impl RegistrationDb {
                 start.is_some_and(|start| start.at <= started_until)
             })
             .take(limit)
-            .filter_map(|(_, number)| self.attachments.get(number))
-            .filter_map(|attachment| self.producers.get(&attachment.row.producer))
-            .map(|producer| producer.row.id.clone())
+            .filter_map(|(_, number)| self.producer_of(*number))
             .collect()
     }
 
