@@ -39,9 +39,10 @@ const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const RELEARN_DELAY: Duration = Duration::from_secs(2);
 
 /// What the operator of a restored member that waits can do.
-const WAITING_ADVICE: &str = "If the other members have a leader, stop this member, run raftlookupd recover --set-aside \
-    --data-path=DIR, and start it with the current members in --initial-cluster. Otherwise, start the members that are \
-    down, first the one with the newest data. If none is down, restart this member with all current members in \
+const WAITING_ADVICE: &str = "Do not restart this member from the old copy again, because it would forget what it was \
+    told; an ordinary restart is safe. If the other members have a leader, stop this member, run raftlookupd recover \
+    --set-aside --data-path=DIR, and start it with the current members in --initial-cluster. Otherwise, start the members \
+    that are down, first the one with the newest data. If none is down, restart this member with all current members in \
     --initial-cluster, including any that is still joining. If that gives no quorum, or members are lost for good, stop all \
     members, and run raftlookupd recover at the member with the newest data";
 
@@ -166,35 +167,39 @@ async fn recover_from_rollback(
     let started_at = Instant::now();
     let mut last_logged: Option<Instant> = None;
     loop {
-        // Each round may find another witness. If the disk fails, an exit would lose the records, so the member goes on,
-        // and the next round tries again.
-        let store_error = opened.store_rollback(&mut stored).await.err();
-        // Prefer to rejoin as a new member, which has no forgotten votes. That is safe only if the cluster does not
-        // need this member's data or vote, which the leader must confirm in a new round.
-        let addresses = peer_addresses(hello, &opened.verifier);
-        let reason = match request_confirmation(&opened.peers, hello, addresses).await {
-            Ok(leader) => {
-                // Only the decision is stored here. The files are moved when the data path is opened again, which also
-                // completes the move after a crash.
-                set_aside_at_next_start(config, witness, &leader).await?;
-                let store = opened.close().await;
-                return run_blocking(move || Ok(store.close()?)).await;
-            }
-            Err(reason) => reason,
-        };
-        // Without a leader, the others may need this member's vote, for example because they were restored too.
-        // Relearning needs all other voters, because any one of them may be the only one that knows a vote or an entry
-        // that this member has lost. If a leader responded and refused, keep waiting.
-        if matches!(reason, Unconfirmed::NoLeader)
-            && started_at.elapsed() > RELEARN_DELAY
-            && let Some(evidence) = collect_evidence(&opened).await
-        {
-            return relearn_from(opened, evidence, witness).await;
-        }
-        // Neither way is safe yet. Wait for more members, or for the operator.
         let rollback = describe_rollback(&hello.name, witness);
-        let restart = restart_advice(store_error.as_ref());
-        let problem = format!("{rollback}, but {reason}. {restart}. {WAITING_ADVICE}");
+        // Each round may find another witness.
+        let problem = if let Err(error) = opened.store_rollback(&mut stored).await {
+            // Both ways out write to this disk too. If one failed, the member would start over without its records.
+            format!(
+                "{rollback}. Do not restart this member until it has stored what it was told, which fails for now: {error}"
+            )
+        } else {
+            // Prefer to rejoin as a new member, which has no forgotten votes. That is safe only if the cluster does not
+            // need this member's data or vote, which the leader must confirm in a new round.
+            let addresses = peer_addresses(hello, &opened.verifier);
+            let reason = match request_confirmation(&opened.peers, hello, addresses).await {
+                Ok(leader) => {
+                    // Only the decision is stored here. The files are moved when the data path is opened again, which
+                    // also completes the move after a crash.
+                    set_aside_at_next_start(config, witness, &leader).await?;
+                    let store = opened.close().await;
+                    return run_blocking(move || Ok(store.close()?)).await;
+                }
+                Err(reason) => reason,
+            };
+            // Without a leader, the others may need this member's vote, for example because they were restored too.
+            // Relearning needs all other voters, because any one of them may be the only one that knows a vote or an
+            // entry that this member has lost. If a leader responded and refused, keep waiting.
+            if matches!(reason, Unconfirmed::NoLeader)
+                && started_at.elapsed() > RELEARN_DELAY
+                && let Some(evidence) = collect_evidence(&opened).await
+            {
+                return relearn_from(opened, evidence, witness).await;
+            }
+            // Neither way is safe yet. Wait for more members, or for the operator.
+            format!("{rollback}, but {reason}. {WAITING_ADVICE}")
+        };
         config.startup.set_waiting(&problem);
         if last_logged.is_none_or(|at| at.elapsed() > WAITING_LOG_INTERVAL) {
             last_logged = Some(Instant::now());
@@ -206,18 +211,6 @@ async fn recover_from_rollback(
             );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// Says which restart would make a waiting member forget its rollback.
-fn restart_advice(store_error: Option<&Error>) -> String {
-    match store_error {
-        None => "Do not restart this member from the old copy again, because it would forget what it was told; an \
-                 ordinary restart is safe"
-            .into(),
-        Some(error) => format!(
-            "Do not restart this member until it has stored what it was told, which fails for now: {error}"
-        ),
     }
 }
 

@@ -257,3 +257,22 @@ fn a_member_that_cannot_store_a_record_waits_warns_and_retries() {
         assert!(!waiting.is_finished());
     });
 }
+
+#[test]
+fn a_member_that_cannot_store_a_record_neither_relearns_nor_sets_its_data_aside() {
+    let confirms: fn() -> Response = || Response::ConfirmQuorum(());
+    run(async move {
+        for confirmation in [None, Some(confirms)] {
+            let member = Restored::new().await;
+            start_other_voters(&member.hosts, confirmation);
+            let obstacle = member.file().with_extension("tmp");
+            std::fs::create_dir(&obstacle).unwrap();
+            let opened = member.open_and_tell(2, member.lacking()).await;
+            let waiting = tokio::spawn(recover_from_rollback(opened, "m2", WitnessRecords::new()));
+            tokio::time::sleep(LONG_WAIT).await;
+            assert!(!waiting.is_finished());
+            std::fs::remove_dir(&obstacle).unwrap();
+            waiting.await.unwrap().unwrap();
+        }
+    });
+}
