@@ -134,8 +134,17 @@ pub(crate) fn record_boot(store: &Store, boot_id: u64) -> raftlookupd_storage::R
     Ok(boot_history)
 }
 
+fn boot_history_file(data_path: &Path) -> RecordFile {
+    RecordFile::new(data_path.join(own_files::BOOT_HISTORY_FILE))
+}
+
+/// Forgets all boots, durably. Only for a member that has no peers.
+pub(crate) fn remove_boot_history(data_path: &Path) -> raftlookupd_storage::Result<()> {
+    boot_history_file(data_path).remove()
+}
+
 fn load_boot_history(data_path: &Path) -> raftlookupd_storage::Result<(RecordFile, BootHistory)> {
-    let file = RecordFile::new(data_path.join(own_files::BOOT_HISTORY_FILE));
+    let file = boot_history_file(data_path);
     let Some(bytes) = file.load()? else {
         return Ok((file, BootHistory::default()));
     };

@@ -109,6 +109,8 @@ pub async fn force_new_cluster(data_path: &Path, now: UnixMillis) -> Result<Data
     file.save(&stored_member.identity)?;
     verifier::clear_known_peers(data_path)?;
     rollback_file::remove(data_path)?;
+    // After interrupted relearning, it would forbid a vote for this log. No peer of the new cluster knows it.
+    identity::remove_boot_history(data_path)?;
     let log = store.log();
     let (last_term, next) = stored_member.last_log_id.map_or((0, 0), |last| {
         (last.leader_id.term, last.index.saturating_add(1))
@@ -344,6 +346,7 @@ mod tests {
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
     use crate::offline::tests::nsqd_with_channel;
+    use crate::peer::message::LogInfo;
     use crate::tests::fixtures::{first_batch, load_verifier, node, verify_new_process};
 
     const NOW: UnixMillis = 1_000_000;
@@ -396,6 +399,28 @@ mod tests {
                 assert_eq!(contents.members, [(id, (name, address, true))].into());
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_member_that_was_relearning_may_vote_for_its_own_log() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::Sweep).await;
+        let newer = LogInfo {
+            term: 9,
+            last_log_id: Some(LogId::new(LeaderId::new(20, 1), 50)),
+            voters: Vec::new(),
+        };
+        let store = Store::open(dir.path()).unwrap();
+        identity::relearn(&store, 3, &[], &[newer]).unwrap();
+        store.close().unwrap();
+        let (term, index) = force_new_cluster(dir.path(), NOW).await.unwrap().last_entry;
+        let own_log = LogId::new(LeaderId::new(term, 4), index);
+        let store = Store::open(dir.path()).unwrap();
+        assert!(
+            identity::record_boot(&store, 1)
+                .unwrap()
+                .may_vote_for(Some(own_log))
+        );
     }
 
     #[tokio::test]
