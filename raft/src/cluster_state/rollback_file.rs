@@ -25,6 +25,13 @@ pub(crate) struct StoredRollback {
     pub(crate) records: WitnessRecords,
 }
 
+impl StoredRollback {
+    /// Whether the records are about the data of this instance in this cluster.
+    pub(crate) fn is_about(&self, cluster: Option<u128>, instance: u128) -> bool {
+        (Some(self.cluster), self.instance) == (cluster, instance)
+    }
+}
+
 fn file(data_path: &Path) -> RecordFile {
     RecordFile::new(data_path.join(ROLLBACK_FILE))
 }

@@ -56,6 +56,8 @@ pub struct DataPathInfo {
     /// The time of the last batch in the log, by the cluster's clock. File times are less reliable, because a copy is
     /// newer than its contents.
     pub last_change: Option<UnixMillis>,
+    /// The members that have told this one that its data path is an older copy.
+    pub newer_members: Vec<String>,
 }
 
 /// A member as its data path describes it.
@@ -206,7 +208,19 @@ impl StoredMember {
             vote_term: self.vote_term,
             totals: self.totals,
             last_change: self.last_change,
+            newer_members: self.newer_members(data_path),
         }
+    }
+
+    /// The witnesses of a stored rollback. A damaged record must not prevent the recovery, which removes it.
+    fn newer_members(&self, data_path: &Path) -> Vec<String> {
+        let cluster = self.identity.membership.as_ref().map(|own| own.cluster);
+        let stored = rollback_file::load(data_path).ok().flatten();
+        let own = stored.filter(|stored| stored.is_about(cluster, self.identity.instance));
+        let records = own
+            .into_iter()
+            .flat_map(|stored| stored.records.into_values());
+        records.map(|witness| witness.name).collect()
     }
 
     /// Records the state of the registry after the whole log is applied.
@@ -346,6 +360,8 @@ mod tests {
     use super::*;
     use crate::cluster_state::identity::OwnMembership;
     use crate::offline::tests::nsqd_with_channel;
+    use crate::peer::identity::boot_history::PeerRecord;
+    use crate::peer::identity::handshake::WitnessRecord;
     use crate::peer::message::LogInfo;
     use crate::tests::fixtures::{first_batch, load_verifier, node, verify_new_process};
 
@@ -509,6 +525,31 @@ mod tests {
         assert_eq!((contents.vote_term, contents.last_entry), (9, (9, 3)));
         assert!(load_peers().known_addresses().is_empty() && !rollback.exists());
         assert!(identity::is_single_member(dir.path()).unwrap());
+    }
+
+    #[tokio::test]
+    async fn an_inspection_names_the_witnesses_of_a_rollback_of_this_data_path() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 3, Event::Sweep).await;
+        let record = PeerRecord {
+            id: 3,
+            boot_id: 1,
+            watermark: Default::default(),
+            incarnation: 1,
+        };
+        let witness = WitnessRecord {
+            name: "m2".into(),
+            record,
+        };
+        for (cluster, expected) in [(7, &["m2"][..]), (8, &[])] {
+            let rollback = rollback_file::StoredRollback {
+                cluster,
+                instance: node(3).instance,
+                records: [(2, witness.clone())].into(),
+            };
+            rollback_file::save(dir.path(), &rollback).unwrap();
+            assert_eq!(inspect(dir.path()).unwrap().newer_members, expected);
+        }
     }
 
     #[tokio::test]

@@ -34,7 +34,7 @@ use crate::text::durations::{format_duration, unix_millis};
     verbatim_doc_comment,
     after_help = "\
 JSON fields: newest, and data_paths [{data_path, name, cluster_id, id, members [{id, name, peer_address, role}],
-last_index, last_term, vote_term, topics, channels, producers, last_change_at}].
+last_index, last_term, vote_term, topics, channels, producers, last_change_at, newer_members}].
 With --set-aside: data_paths [{data_path, set_aside}]."
 )]
 pub(crate) struct RecoverCommand {
@@ -142,6 +142,8 @@ struct DataPathReport {
     channels: usize,
     producers: usize,
     last_change_at: Option<String>,
+    /// The members that have told this one that its data path is an older copy.
+    newer_members: Vec<String>,
     #[serde(skip)]
     last_change_ms: Option<u64>,
 }
@@ -190,6 +192,15 @@ impl Report {
                 "These data paths belong to different clusters and cannot be compared.\n".into()
             }
             Some(path) => {
+                let newer_members = self.unseen_newer_members();
+                if !newer_members.is_empty() {
+                    return format!(
+                        "{path} is an older copy, according to {}. Run this command on the data of those members too, and \
+                         create the new cluster from the newest log. Use --force-new-cluster here only if their data is \
+                         lost, because acknowledged changes may be missing.\n",
+                        newer_members.join(" and ")
+                    );
+                }
                 let newest = match self.data_paths.len() {
                     1 => String::new(),
                     _ => format!("{path} has the newest log. "),
@@ -200,6 +211,18 @@ impl Report {
                 )
             }
         }
+    }
+
+    /// The members that have reported the newest data path as an older copy, and whose own data is not among these.
+    fn unseen_newer_members(&self) -> Vec<&str> {
+        let reports = || self.data_paths.iter();
+        let newest = reports().filter(|report| Some(&report.data_path) == self.newest.as_ref());
+        let newer = newest
+            .flat_map(|report| &report.newer_members)
+            .map(String::as_str);
+        newer
+            .filter(|name| reports().all(|report| report.name != *name))
+            .collect()
     }
 
     /// What to do after `--force-new-cluster`.
@@ -240,6 +263,7 @@ impl DataPathReport {
             channels: contents.totals.channels,
             producers: contents.totals.producers,
             last_change_at: contents.last_change.map(format_utc),
+            newer_members: contents.newer_members.clone(),
             last_change_ms: contents.last_change,
         }
     }
@@ -320,6 +344,7 @@ mod tests {
             vote_term: 3,
             totals: Totals::default(),
             last_change: Some(0),
+            newer_members: Vec::new(),
         }
     }
 
@@ -338,6 +363,19 @@ mod tests {
         waiting.cluster_node_id = None;
         let advice = Report::new(&[waiting]).advice();
         assert!(advice.starts_with("There is nothing to recover"));
+    }
+
+    #[test]
+    fn a_known_old_copy_is_not_advised_until_the_newer_data_has_been_seen() {
+        let mut copy = contents("/a", "7", (3, 9));
+        copy.newer_members = vec!["b".into()];
+        let advice = Report::new(std::slice::from_ref(&copy)).advice();
+        assert!(advice.starts_with("/a is an older copy, according to b."));
+        assert!(!advice.contains("--data-path=/a"), "{advice}");
+        let mut restored_too = contents("/b", "7", (2, 1));
+        restored_too.name = "b".into();
+        let advice = Report::new(&[copy, restored_too]).advice();
+        assert!(advice.starts_with("/a has the newest log."), "{advice}");
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl OpenedMember {
                 return Ok(WitnessRecords::new());
             };
             let cluster = me.cluster_node_id().map(|own| own.cluster);
-            if (Some(stored.cluster), stored.instance) == (cluster, instance) {
+            if stored.is_about(cluster, instance) {
                 for (witness, shown) in stored.records {
                     // The operator may have put the newest files back.
                     if !me.covers_peer_record(&shown.record) {
