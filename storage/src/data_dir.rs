@@ -33,7 +33,9 @@ use crate::fs::write_gate::WriteGate;
 use crate::registry::feature_level::CURRENT_LEVEL;
 use crate::snapshot::{self, SnapshotFiles};
 use crate::wal::{Disk, JoinWorker, LogValue, RaftLog, SystemDisk, segments};
-pub use layout::{FORMAT_FILE, begin_setting_aside, is_in_use, set_aside};
+pub use layout::{
+    FORMAT_FILE, begin_setting_aside, is_in_use, set_aside, unfinished_set_aside_names,
+};
 pub use loading::LoadedRegistry;
 
 /// The format version of the data path that this code writes.

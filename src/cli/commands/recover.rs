@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use raftlookupd_raft::offline::recovery::{DataPathInfo, force_new_cluster, inspect};
-use raftlookupd_raft::storage::data_dir::set_aside;
+use raftlookupd_raft::storage::data_dir::{set_aside, unfinished_set_aside_names};
 use raftlookupd_raft::storage::own_files;
 use serde::Serialize;
 use serde_json::json;
@@ -110,7 +110,9 @@ fn set_all_aside(recover: &RecoverCommand) -> Result<(), CliError> {
 
 /// Sets the data in a data path aside. Returns its new directory; `None` if there is no data.
 fn set_aside_if_used(data_path: &Path) -> raftlookupd_raft::storage::Result<Option<PathBuf>> {
-    if own_files::list_existing(data_path)?.is_empty() {
+    if own_files::list_existing(data_path)?.is_empty()
+        && unfinished_set_aside_names(data_path)?.is_empty()
+    {
         Ok(None)
     } else {
         set_aside(data_path).map(Some)

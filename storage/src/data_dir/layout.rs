@@ -171,13 +171,17 @@ const SET_ASIDE_PREFIX: &str = "set-aside-";
 /// The suffix of that name while the directory is being filled.
 const UNFINISHED_SUFFIX: &str = ".unfinished";
 
-/// Moves the member's data into a new subdirectory, and returns it. No process may be using the data path.
+/// Moves the member's data into a new subdirectory, and returns it. After an interrupted call, completes that move
+/// instead. No process may be using the data path.
 ///
 /// # Errors
 /// [`Error::Locked`] if a process uses the data path, [`Error::Io`] if files cannot be moved.
 pub fn set_aside(data_path: &Path) -> Result<PathBuf> {
     let _locked = lock(data_path)?;
-    let dir = begin_setting_aside(data_path)?;
+    let dir = match unfinished_set_aside_names(data_path)?.first() {
+        Some(name) => data_path.join(name),
+        None => begin_setting_aside(data_path)?,
+    };
     finish_setting_aside(data_path)?;
     Ok(dir)
 }
@@ -203,21 +207,30 @@ pub(crate) fn next_set_aside_name(data_path: &Path) -> String {
     names.find(is_unused).unwrap_or_default()
 }
 
+/// The final names of the directories into which an earlier process began to move the data.
+///
+/// # Errors
+/// [`Error::Io`] if the data path cannot be read.
+pub fn unfinished_set_aside_names(data_path: &Path) -> Result<Vec<String>> {
+    let final_name = |name: &String| {
+        let name = name.strip_suffix(UNFINISHED_SUFFIX)?;
+        name.strip_prefix(SET_ASIDE_PREFIX)?.parse::<u32>().ok()?;
+        Some(name.to_string())
+    };
+    let mut names: Vec<_> = list_file_names(data_path)?
+        .iter()
+        .filter_map(final_name)
+        .collect();
+    names.sort();
+    Ok(names)
+}
+
 /// Completes a move that an earlier process began.
 pub(super) fn finish_setting_aside(data_path: &Path) -> Result<()> {
-    for name in list_file_names(data_path)? {
-        let number = name
-            .strip_prefix(SET_ASIDE_PREFIX)
-            .unwrap_or_default()
-            .strip_suffix(UNFINISHED_SUFFIX)
-            .unwrap_or_default();
-        if number.parse::<u32>().is_err() {
-            continue;
-        }
-        let dir = data_path.join(&name);
+    for name in unfinished_set_aside_names(data_path)? {
+        let dir = data_path.join(name.clone() + UNFINISHED_SUFFIX);
         own_files::move_all(data_path, &dir)?;
-        let done = data_path.join(format!("{SET_ASIDE_PREFIX}{number}"));
-        std::fs::rename(&dir, &done).map_err(Error::io("move", &dir))?;
+        std::fs::rename(&dir, data_path.join(name)).map_err(Error::io("move", &dir))?;
         sync_dir(data_path)?;
     }
     Ok(())
@@ -255,6 +268,16 @@ mod tests {
         let second = set_aside(path).unwrap();
         assert_eq!(second, path.join("set-aside-2"));
         Store::open(&first).unwrap();
+    }
+
+    #[test]
+    fn a_repeated_call_returns_the_directory_of_the_interrupted_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        Store::open(path).unwrap().close().unwrap();
+        let first = begin_setting_aside(path).unwrap();
+        assert_eq!(set_aside(path).unwrap(), first);
+        assert_eq!(sorted_file_names(path), ["LOCK", "set-aside-1"]);
     }
 
     #[test]
