@@ -85,7 +85,8 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
                 tracing::warn!("{warning}");
             }
             let result = block_on(workers, run_member(*config, log));
-            if let Err(error @ Error::Fatal(raftlookupd_raft::Error::DataPathOutdated(_))) = &result
+            if let Err(error) = &result
+                && needs_restart(error)
             {
                 tracing::warn!(%error, "starting again");
                 drop(log_guard);
@@ -107,7 +108,19 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
 async fn run_member(config: Config, log: Log) -> Result<()> {
     let stop = signals::shutdown_signal(config.stop_on_stdin_eof)?;
     signals::handle_hangup(&config)?;
-    raftlookupd::server::run(config, log, stop).await
+    match raftlookupd::server::run(config, log, stop.clone()).await {
+        // The signal has arrived while the member was closing its ports in order to start again.
+        Err(error) if needs_restart(&error) && stop.is_cancelled() => Ok(()),
+        ended => ended,
+    }
+}
+
+/// Whether a new process can mend what has stopped the member.
+fn needs_restart(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Fatal(raftlookupd_raft::Error::DataPathOutdated(_))
+    )
 }
 
 /// Logs an error that occurs before the configuration is known.

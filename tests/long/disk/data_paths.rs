@@ -3,11 +3,13 @@
 
 mod forks;
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
 use crate::support::cluster::Cluster;
-use crate::support::wait_until;
+use crate::support::{WAIT_TIMEOUT, wait_until};
 use raftlookupd_storage::data_dir::Store;
 use raftlookupd_storage::own_files::{IDENTITY_FILE, chown_to_dir_owner};
 use raftlookupd_storage::wal::StoredVote;
@@ -91,6 +93,31 @@ fn a_restored_member_with_its_configuration_in_a_pipe_exits_instead_of_starting_
             .linearizable_topics()
             .is_some_and(|topics| topics == ["t0", "t1"])
     });
+}
+
+#[test]
+fn a_restored_member_obeys_a_stop_while_it_prepares_to_start_again() {
+    let mut cluster = Cluster::start_with_leader_first(3, &[]);
+    let [leader, other, member] = &mut cluster.members[..] else {
+        unreachable!()
+    };
+    member.terminate();
+    member.roll_back_after_creating(&["t0", "t1"]);
+    leader.pause();
+    other.pause();
+    member.start();
+    member.wait_for_log_count("DATA: stored in", 4);
+    // The member waits for this request after it has closed its other connections.
+    let mut client = TcpStream::connect(("127.0.0.1", member.http_port)).unwrap();
+    client.write_all(b"GET /topics HTTP/1.1\r\n").unwrap();
+    let mut nsqd = TcpStream::connect(("127.0.0.1", member.tcp_port)).unwrap();
+    nsqd.write_all(b"  V1").unwrap();
+    nsqd.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    leader.resume();
+    other.resume();
+    let _closed = nsqd.read(&mut [0]);
+    assert_eq!(member.terminate(), Some(0), "{}", member.log());
+    assert!(!member.log().contains("starting again"));
 }
 
 fn keep_only(data_path: &Path, kept: &[&str]) {
