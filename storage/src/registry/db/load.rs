@@ -14,7 +14,8 @@ use crate::registry::db::channels::{ChannelRef, Channels};
 use crate::registry::db::topic::{Topic, TopicClaim};
 use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry_mut};
 use crate::registry::rows::{
-    AttachmentNumber, IncarnationStart, MemberRow, ProducerNumber, Row, TopicRow, row_hash,
+    AttachmentNumber, IdleMarkRow, IncarnationStart, MemberRow, ProducerNumber, Row, TopicRow,
+    row_hash,
 };
 use crate::registry::values::{MemberId, UnixMillis, is_ephemeral};
 
@@ -44,6 +45,7 @@ pub(crate) struct Loader {
     db: RegistrationDb,
     scratch: Vec<u8>,
     starts: Vec<(MemberId, u64, IncarnationStart)>,
+    idle_marks: Vec<(String, Option<String>, IdleMarkRow)>,
 }
 
 impl Loader {
@@ -70,7 +72,7 @@ impl Loader {
             }
             Row::History(number, entry) => db.history.load(number, entry),
             Row::Clock(row) => db.clock = Some(row),
-            Row::Idle(topic, channel, row) => db.retention.load_idle((topic, channel), row),
+            Row::Idle(topic, channel, row) => self.idle_marks.push((topic, channel, row)),
             Row::Pinned(pin) => db.retention.load_pinned(pin),
         }
         Ok(())
@@ -111,6 +113,9 @@ impl Loader {
         for (member, incarnation, start) in self.starts {
             let member = db.members.entry(member).or_default();
             member.starts.insert(incarnation, start);
+        }
+        for (topic, channel, row) in self.idle_marks {
+            db.load_idle_mark(&topic, channel.as_deref(), row);
         }
         db.index_attachments()?;
         db.index_claims()?;

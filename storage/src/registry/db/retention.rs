@@ -8,6 +8,8 @@
 //! A marked name is removed by the same tick that makes it too old, so no query ever returns an expired name. If there
 //! are too many for one event, the clock stops just before the first remaining name would expire.
 
+mod idle_marks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -18,20 +20,16 @@ use crate::registry::db::topics::topic_mut;
 use crate::registry::history::{Action, Cause, HistoryEntry};
 use crate::registry::rows::{ClockRow, IdleMarkRow, Pin, Row};
 use crate::registry::values::{RegistrationKey, UnixMillis};
+pub use idle_marks::IdleAgeKey;
+use idle_marks::IdleMarks;
 
 /// The maximum number of names that one event removes.
 const MAX_REMOVALS_PER_EVENT: usize = 64;
 
-/// The cluster's uptime when a name was marked, and the name.
-pub type IdleAgeKey = (u64, RegistrationKey);
-
 /// The idle names, and the pinned names, which are kept even without producers.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
-    /// By topic, so that a claim finds out quickly that its topic has none.
-    idle: BTreeMap<String, BTreeMap<Option<String>, IdleMarkRow>>,
-    /// The same marks, ordered by the uptime at which they were set.
-    by_age: BTreeSet<IdleAgeKey>,
+    idle: IdleMarks,
     /// By topic and channel: the sets that declare the name, and `None` if an operator has pinned it.
     pinned: BTreeMap<String, BTreeMap<Option<String>, BTreeSet<Option<String>>>>,
 }
@@ -66,25 +64,13 @@ pub enum RetentionStatus {
 impl Retention {
     pub(super) fn len(&self) -> usize {
         let sets = self.pinned.values().flat_map(BTreeMap::values);
-        self.by_age.len() + sets.map(BTreeSet::len).sum::<usize>()
+        self.idle.by_age().len() + sets.map(BTreeSet::len).sum::<usize>()
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
         self.idle
-            .iter()
-            .flat_map(|(topic, marks)| {
-                let row = move |(channel, row): (&Option<String>, &IdleMarkRow)| {
-                    Row::Idle(topic.clone(), channel.clone(), *row)
-                };
-                marks.iter().map(row)
-            })
+            .rows()
             .chain(self.pins_from(None).map(Row::Pinned))
-    }
-
-    pub(super) fn load_idle(&mut self, (topic, channel): RegistrationKey, row: IdleMarkRow) {
-        let marks = self.idle.entry(topic.clone()).or_default();
-        marks.insert(channel.clone(), row);
-        self.by_age.insert((row.uptime_ms, (topic, channel)));
     }
 
     pub(super) fn load_pinned(&mut self, pin: Pin) {
@@ -158,8 +144,7 @@ impl Retention {
     }
 
     fn is_marked(&self, topic: &str, channel: Option<&str>) -> bool {
-        let marks = self.idle.get(topic);
-        marks.is_some_and(|marks| marks.contains_key(&channel.map(Into::into)))
+        self.idle.get(topic, channel).is_some()
     }
 
     /// Removes a name's mark, if it has one.
@@ -169,21 +154,10 @@ impl Retention {
         channel: Option<&str>,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let Some(marks) = self.idle.get_mut(topic) else {
-            return Ok(());
-        };
-        let channel = channel.map(String::from);
-        let Some(row) = marks.remove(&channel) else {
-            return Ok(());
-        };
-        if marks.is_empty() {
-            self.idle.remove(topic);
+        match self.idle.remove(topic, channel) {
+            Some(row) => change_set.remove(&Row::Idle(topic.into(), channel.map(Into::into), row)),
+            None => Ok(()),
         }
-        let name = (topic.to_string(), channel);
-        let indexed = self.by_age.remove(&(row.uptime_ms, name.clone()));
-        debug_assert!(indexed, "the mark of {name:?} is not indexed by age");
-        let (topic, channel) = name;
-        change_set.remove(&Row::Idle(topic, channel, row))
     }
 }
 
@@ -191,6 +165,17 @@ impl RegistrationDb {
     /// The time of the last clock tick, which is at most a minute before the last change.
     pub fn last_tick_time(&self) -> Option<UnixMillis> {
         self.clock.map(|clock| clock.at)
+    }
+
+    /// Adds an idle mark, which shares the names of its topic and channel. A mark can outlast them.
+    pub(super) fn load_idle_mark(&mut self, topic: &str, channel: Option<&str>, row: IdleMarkRow) {
+        let listed = self.topics.get_key_value(topic);
+        let channel = channel.map(|channel| {
+            let found = listed.and_then(|(_, topic)| topic.channels.find(channel));
+            found.map_or_else(|| channel.into(), |found| found.name.clone())
+        });
+        let topic = listed.map_or_else(|| topic.into(), |(name, _)| name.clone());
+        self.retention.idle.insert(topic, channel, row);
     }
 
     /// Advances the clock by the time since the last tick, but at most by `max_elapsed_ms`, and removes the names that
@@ -212,7 +197,7 @@ impl RegistrationDb {
         };
         let mut remaining = MAX_REMOVALS_PER_EVENT;
         while retention_ms > 0
-            && let Some((marked, name)) = self.retention.by_age.first()
+            && let Some((marked, topic, channel)) = self.retention.idle.by_age().first().cloned()
             && marked.saturating_add(retention_ms) <= new.uptime_ms
         {
             if remaining == 0 {
@@ -221,8 +206,7 @@ impl RegistrationDb {
                 break;
             }
             remaining -= 1;
-            let name = name.clone();
-            self.expire_idle(&name, at, change_set)?;
+            self.expire_idle(&topic, channel.as_deref(), at, change_set)?;
         }
         self.clock = Some(new);
         change_set.update(before.map(Row::Clock), Some(Row::Clock(new)))
@@ -247,8 +231,7 @@ impl RegistrationDb {
                     uptime_ms: clock.uptime_ms,
                 };
                 change_set.insert(&Row::Idle(topic.clone(), channel.clone(), row))?;
-                let name = (topic.clone(), channel.clone());
-                self.retention.load_idle(name, row);
+                self.load_idle_mark(topic, name, row);
             }
         }
         Ok(())
@@ -292,12 +275,11 @@ impl RegistrationDb {
     /// Removes a marked name, unless it is no longer idle.
     fn expire_idle(
         &mut self,
-        name: &RegistrationKey,
+        topic: &str,
+        channel: Option<&str>,
         at: UnixMillis,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
-        let (topic, channel) = name;
-        let (topic, channel) = (topic.as_str(), channel.as_deref());
         self.retention.unmark(topic, channel, change_set)?;
         let found = self.topics.get_key_value(topic);
         let Some((shared, _)) = found.filter(|_| self.is_idle(topic, channel)) else {
@@ -391,12 +373,12 @@ impl RegistrationDb {
     ) -> (Vec<RegistrationKey>, Option<IdleAgeKey>) {
         let from = cursor.map_or(Unbounded, Excluded);
         let (mut found, mut work) = (Vec::new(), 0);
-        for idle_mark in self.retention.by_age.range((from, Unbounded)) {
-            let (_, (topic, channel)) = idle_mark;
+        for idle_mark in self.retention.idle.by_age().range((from, Unbounded)) {
+            let (_, topic, channel) = idle_mark;
             if !self.is_idle(topic, channel.as_deref()) {
-                found.push((topic.clone(), channel.clone()));
+                found.push((topic.to_string(), channel.as_deref().map(Into::into)));
             }
-            let listed = self.topics.get(topic.as_str());
+            let listed = self.topics.get(&**topic);
             work += 1 + listed.map_or(0, |topic| topic.claims.len());
             if work >= limit {
                 return (found, Some(idle_mark.clone()));
@@ -408,20 +390,21 @@ impl RegistrationDb {
     /// The names without producers, the oldest first, and whether there are more.
     pub fn idle_names(&self, limit: usize) -> (Vec<IdleName>, bool) {
         let uptime_ms = self.clock.map_or(0, |clock| clock.uptime_ms);
-        let marked = self
-            .retention
-            .by_age
+        let marks = &self.retention.idle;
+        let mut idle = marks
+            .by_age()
             .iter()
-            .filter(|(_, (topic, channel))| self.is_idle(topic, channel.as_deref()));
-        let mut idle = marked.filter_map(|(marked, name)| {
-            let (topic, channel) = name;
-            let row = self.retention.idle.get(topic)?.get(channel)?;
-            Some(IdleName {
-                name: name.clone(),
-                since: row.since,
-                idle_ms: uptime_ms.saturating_sub(*marked),
-            })
-        });
+            .filter_map(|(marked, topic, channel)| {
+                let channel = channel.as_deref();
+                let row = marks
+                    .get(topic, channel)
+                    .filter(|_| self.is_idle(topic, channel))?;
+                Some(IdleName {
+                    name: (topic.to_string(), channel.map(Into::into)),
+                    since: row.since,
+                    idle_ms: uptime_ms.saturating_sub(*marked),
+                })
+            });
         let found = idle.by_ref().take(limit).collect();
         (found, idle.next().is_some())
     }
@@ -434,8 +417,7 @@ impl RegistrationDb {
         let idle_mark = self
             .retention
             .idle
-            .get(topic)
-            .and_then(|marks| marks.get(&None))
+            .get(topic, None)
             .filter(|_| self.is_idle(topic, None));
         idle_mark
             .zip(self.clock)
@@ -482,7 +464,7 @@ impl RegistrationDb {
     /// After how many more milliseconds the next name is removed; `None` if none will be.
     pub fn next_removal_in_ms(&self) -> Option<u64> {
         let clock = self.clock.filter(|clock| clock.retention_ms > 0)?;
-        let (marked, _) = self.retention.by_age.first()?;
+        let (marked, ..) = self.retention.idle.by_age().first()?;
         let expires = marked.saturating_add(clock.retention_ms);
         Some(expires.saturating_sub(clock.uptime_ms))
     }
@@ -495,7 +477,7 @@ impl RegistrationDb {
 
     /// The numbers of idle names and of pinned ones.
     pub fn idle_and_pinned_counts(&self) -> (usize, usize) {
-        let idle = self.retention.by_age.len();
+        let idle = self.retention.idle.by_age().len();
         (idle, self.retention.len() - idle)
     }
 }

@@ -396,3 +396,15 @@ proptest! {
         fixture.reload();
     }
 }
+
+#[test]
+fn a_mark_shares_the_name_of_its_topic_also_after_a_restart() {
+    let mut fixture = connected();
+    fixture.event(Event::CreateTopic { topic: "t".into() });
+    fixture.advance(1);
+    for db in [&fixture.db.reloaded().unwrap(), &fixture.db] {
+        let (_, marked, _) = db.retention.idle.by_age().first().unwrap();
+        let (listed, _) = db.topics.get_key_value("t").unwrap();
+        assert!(std::sync::Arc::ptr_eq(marked, listed));
+    }
+}
