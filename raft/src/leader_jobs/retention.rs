@@ -52,8 +52,7 @@ impl RetentionTask {
         loop {
             // A read-only member refuses the registrations and pins that would keep a name, so that time must not
             // count.
-            let alarms = self.reports.all_alarms();
-            let is_paused = alarms.iter().any(RaisedAlarm::is_read_only);
+            let is_paused = self.is_any_member_read_only();
             let counts_towards_retention =
                 !std::mem::replace(&mut was_paused, is_paused) && !is_paused;
             if self.view.is_leader() {
@@ -70,6 +69,13 @@ impl RetentionTask {
             }
             tokio::time::sleep(self.next_tick_delay(interval, is_paused)).await;
         }
+    }
+
+    fn is_any_member_read_only(&self) -> bool {
+        self.reports
+            .all_alarms()
+            .iter()
+            .any(RaisedAlarm::is_read_only)
     }
 
     /// The time until the next `ClockTick` event, chosen so that names are removed on time.
@@ -115,7 +121,10 @@ impl RetentionTask {
                 .read(|db| find(db, cursor.as_ref(), SCAN_PAGE_ROWS));
             for names in found.chunks(MAX_NAMES_PER_IDLE_EVENT) {
                 let names = names.to_vec();
-                if !self.propose(Event::UpdateIdle { names }).await {
+                // Marks need memory and disk space at all members.
+                if self.is_any_member_read_only()
+                    || !self.propose(Event::UpdateIdle { names }).await
+                {
                     return false;
                 }
             }

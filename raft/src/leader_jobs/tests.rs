@@ -18,7 +18,9 @@ use crate::monitor::alarms::AlarmSource;
 use crate::monitor::reports::tests::empty_reports;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
-use crate::tests::fixtures::{FakeLog, FakeMetrics, empty_registry, first_batch, run};
+use crate::tests::fixtures::{
+    FakeLog, FakeMetrics, create_topic, empty_registry, first_batch, run,
+};
 use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
@@ -36,21 +38,25 @@ fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<Fak
     (task, log)
 }
 
+fn retention_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (RetentionTask, Arc<FakeLog>) {
+    let (parts, log) = expiry_task(metrics, tasks);
+    let task = RetentionTask {
+        view: parts.view,
+        state: parts.state,
+        clock: Arc::new(ClusterClock::starting_at(START_TIME)),
+        proposer: parts.proposer,
+        reports: empty_reports(),
+        retention: Duration::from_secs(100),
+    };
+    (task, log)
+}
+
 #[test]
 fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
     run(async {
         let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], Some(1)), Tasks::default());
-        let (parts, log) = expiry_task(&metrics, &mut tasks);
-        let reports = empty_reports();
-        let alarms = reports.alarms.clone();
-        let task = RetentionTask {
-            view: parts.view,
-            state: parts.state,
-            clock: Arc::new(ClusterClock::starting_at(START_TIME)),
-            proposer: parts.proposer,
-            reports,
-            retention: Duration::from_secs(100),
-        };
+        let (task, log) = retention_task(&metrics, &mut tasks);
+        let alarms = task.reports.alarms.clone();
         tasks.spawn(task.run());
         sleep(Duration::from_secs(5)).await;
         log.take_proposed();
@@ -74,6 +80,27 @@ fn no_interval_that_touches_a_read_only_period_counts_towards_the_retention() {
                 other => panic!("{other:?}"),
             });
             assert_eq!(Vec::from_iter(counted), expected);
+        }
+    });
+}
+
+#[test]
+fn no_name_is_marked_while_a_member_is_read_only() {
+    run(async {
+        let (metrics, mut tasks) = (FakeMetrics::new(&[&[1, 2, 3]], Some(1)), Tasks::default());
+        let (task, _log) = retention_task(&metrics, &mut tasks);
+        let (state, alarms) = (task.state.clone(), task.reports.alarms.clone());
+        let creation = Proposal {
+            batches: vec![first_batch(1, vec![create_topic("unused")])],
+            leader_events: Vec::new(),
+        };
+        state.write(|db| db.apply(&creation)).unwrap();
+        alarms.set(AlarmSource::Repair, Some(Alarm::NoMemory));
+        tasks.spawn(task.run());
+        for expected in [0, 1] {
+            sleep(Duration::from_secs(25)).await;
+            assert_eq!(state.read(|db| db.idle_and_pinned_counts().0), expected);
+            alarms.set(AlarmSource::Repair, None);
         }
     });
 }
