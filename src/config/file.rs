@@ -206,7 +206,7 @@ mod tests {
             _ => line,
         });
         let complete = lines.collect::<Vec<_>>().join("\n");
-        for (text, keys) in [(packaged, 1), (&complete, 37)] {
+        for (text, keys) in [(packaged, 1), (&complete, 36)] {
             let file = parse(text).unwrap();
             assert_eq!(file.warnings, []);
             assert_eq!(file.settings.len(), keys, "{:?}", file.settings);

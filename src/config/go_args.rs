@@ -136,11 +136,11 @@ Run a member:
   raftlookupd check-config [flags]  check a member's configuration without starting it
   raftlookupd dev [flags]           run a test cluster on this machine
 
-For a cluster of three, run this on host1, and likewise on host2 and host3 with their names.
-IP1 to IP3 stand for the addresses of these machines:
-  raftlookupd --name=lookupd-a --data-path=/var/lib/raftlookupd --broadcast-address=host1 \\
-    --initial-cluster=lookupd-a=host1:4162,lookupd-b=host2:4162,lookupd-c=host3:4162 \\
-    --peer-allow=IP1,IP2,IP3,127.0.0.1
+For a cluster of three, make a secret, copy it to /etc/raftlookupd.secret on the machines
+host1, host2 and host3, and run the same command on each:
+  (umask 077; openssl rand -hex 32 >raftlookupd.secret)
+  raftlookupd --data-path=/var/lib/raftlookupd --cluster-secret-file=/etc/raftlookupd.secret \\
+    --initial-cluster=host1=host1:4162,host2=host2:4162,host3=host3:4162
 
 Inspect the registry:
   raftlookupd topics                list all topics

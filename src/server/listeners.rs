@@ -63,8 +63,9 @@ pub(super) fn check_peer_port_is_guarded(config: &Config, address: SocketAddr) -
         return Ok(());
     }
     Err(Error::Usage(format!(
-        "any machine that reaches the peer port {} could take over the cluster: add --peer-allow with the addresses or \
-         networks of all members, and 127.0.0.1. A new cluster can use --cluster-secret-file or --peer-tls-cert instead",
+        "any machine that reaches the peer port {} could take over the cluster: add --cluster-secret-file with the same \
+         file on all members, such as the output of `openssl rand -hex 32`. If other members already run without a secret, \
+         add --peer-allow with the addresses of all members, and 127.0.0.1",
         address.port()
     )))
 }

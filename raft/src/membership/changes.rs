@@ -413,8 +413,8 @@ impl MembershipCoordinator {
         if !self.is_listening {
             return Err(RemoteError::Rejected(format!(
                 "{} accepts no connections from other members: restart it with --peer-address=0.0.0.0:4162, with \
-                 --peer-broadcast-address=HOST:4162, where the other members reach it, and with their addresses in \
-                 --peer-allow, unless it has a cluster secret or peer TLS; its data is kept",
+                 --peer-broadcast-address=HOST:4162, where the other members reach it, and with the \
+                 --cluster-secret-file that they will have too; its data is kept",
                 self.hello.name
             )));
         }

@@ -67,6 +67,11 @@ lose() { # HOST...
   done
 }
 
+# Gives the current machine the secret of the examples that do not use `init`.
+install_secret() {
+  execute "$host" tee /etc/raftlookupd.secret <<<0123456789abcdef0123456789abcdef >/dev/null
+}
+
 # Copies a package to the current machine, under the name that the block uses, and runs the block.
 install_package() { # FILE BLOCK
   enter "$2"

@@ -16,13 +16,14 @@ power_on() {
   cp --recursive "$REPOSITORY/tests/docs/machines/bin" "$disk/usr/local/"
   cp --recursive "$REPOSITORY/deploy/systemd" "$disk/usr/local/"
   # shellcheck disable=SC2016 # expanded on the machine
-  spawn unshare --net --mount --pid --fork --kill-child --wd="$disk" bash -ec '
+  spawn unshare --net --mount --uts --pid --fork --kill-child --wd="$disk" bash -ec '
     read -r pid _ </proc/self/stat
     for directory in etc usr/local var run root tmp; do mount --no-canonicalize --bind "$directory" "/$directory"; done
     mount --types proc proc /proc
+    hostname "$0"
     echo "$pid" >pid
     # While it waits, the shell reaps orphans.
-    sleep infinity & wait'
+    sleep infinity & wait' "$host"
   machine_group[$host]=$!
   eventually test -s "$disk/pid"
   first_process[$host]=$(<"$disk/pid")
@@ -36,7 +37,7 @@ power_off() {
 
 # Runs a command as root, in the home directory, without the operator's variables.
 execute() { # HOST COMMAND...
-  nsenter --target "${first_process[$1]}" --net --mount --pid \
+  nsenter --target "${first_process[$1]}" --net --mount --uts --pid \
     env --ignore-environment --chdir=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin \
     RAFTLOOKUPD_ELECTION_TIMEOUT="$RAFTLOOKUPD_ELECTION_TIMEOUT" "${@:2}"
 }

@@ -29,5 +29,11 @@ eventually curl -sf 127.0.0.1:4161/ui
 stop_all
 
 # Run it on three machines
-each background '--initial-cluster'
+run 'openssl rand'
+start_member() {
+  cp raftlookupd.secret "$world/$host/etc/"
+  # These machines share their host name.
+  RAFTLOOKUPD_NAME=$address RAFTLOOKUPD_BROADCAST_ADDRESS=$address background '--initial-cluster'
+}
+each start_member
 ready host1 host2 host3

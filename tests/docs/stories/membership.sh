@@ -69,5 +69,6 @@ healthy lookupd-{a,c,d}
 # Grow from a single member
 lose host5
 on host5 boot
+on host5 install_secret
 on host5 background '--peer-address=0.0.0.0:4162'
 eventually execute host5 raftlookupd status

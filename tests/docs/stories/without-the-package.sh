@@ -4,6 +4,7 @@ skip 'systemd-sysusers' 'needs systemd and a checkout on the machine'
 
 # A cluster from the command line
 each boot
-each background 'raftlookupd --name=lookupd-a'
+each install_secret
+each background '--initial-cluster'
 eventually execute host1 raftlookupd status
 each repairs_channels

@@ -316,7 +316,7 @@ fn a_peer_port_beyond_loopback_needs_a_guard() {
         "--peer-address=:5162",
         "--peer-address=192.0.2.1:5162",
     ] {
-        check(flags).expect_stderr(2, "add --peer-allow");
+        check(flags).expect_stderr(2, "add --cluster-secret-file");
         for guard in [
             PROTECTIONS[0].1,
             PROTECTIONS[1].1,

@@ -57,7 +57,7 @@ fn a_start_that_fails_changes_nothing() {
 fn an_unguarded_peer_port_beyond_loopback_is_refused_before_anything_is_written() {
     let mut member = Member::single(&[]);
     member.add_flag(&format!("--peer-address=0.0.0.0:{}", member.peer_port));
-    assert_start_fails(&mut member, 2, "add --peer-allow");
+    assert_start_fails(&mut member, 2, "add --cluster-secret-file");
     assert!(!member.data_path.exists());
     member.add_flag("--peer-allow=127.0.0.1");
     member.start_and_wait();
