@@ -76,15 +76,34 @@ fn repairs_are_on_unless_turned_off() {
     let missing = "--set=nsqlookupd.repairChannels=null,nsqlookupd.repairAllow=null \
         --set=nsqlookupd.secrets.nsqdCa=null,nsqlookupd.secrets.nsqdTls=null";
     assert_eq!(render(missing), render(""));
-    let own = render("--set=nsqlookupd.extraEnv[0].name=RAFTLOOKUPD_REPAIR_CHANNELS");
-    assert_eq!(own.concat().matches("REPAIR_CHANNELS").count(), 1);
-    // The chart cannot see whether these say "off".
-    for unseen in [
-        "extraEnvFrom[0].configMapRef.name=own",
-        "extraArgs[0]=--config=/own.toml",
-    ] {
-        let values = format!("--set=nsqlookupd.peerAllow={{10.0.0.0/8}},nsqlookupd.{unseen}");
-        assert!(!render(&values).concat().contains("REPAIR_CHANNELS"));
+    // The variable would override an "off" in `extraEnvFrom` or in a configuration file.
+    assert!(!render("").concat().contains("REPAIR_CHANNELS"));
+}
+
+/// Server-side apply refuses a variable that occurs twice.
+#[test]
+fn extra_env_replaces_the_variables_of_the_chart() {
+    if !has_helm() {
+        return;
+    }
+    let all = "--show-only=templates/statefulset.yaml \
+        --set=nsqlookupd.nsqdAck=commit,nsqlookupd.repairChannels=false,nsqlookupd.repairAllow={::1} \
+        --set=nsqlookupd.secrets.nsqdCa=ca,nsqlookupd.secrets.nsqdTls=client,nsqlookupd.secrets.cluster=secret";
+    let variables = |flags: &str| {
+        let lines = render(flags).into_iter().map(|line| line.trim().to_owned());
+        let env = lines.skip_while(|line| line != "env:");
+        Vec::from_iter(env.take_while(|line| line != "ports:"))
+    };
+    let ours = variables(all);
+    let names = Vec::from_iter(ours.iter().filter_map(|line| line.strip_prefix("- name: ")));
+    assert_eq!(names.len(), 8, "{ours:#?}");
+    for name in names {
+        let env = variables(&format!(
+            "{all} --set=nsqlookupd.extraEnv[0].name={name},nsqlookupd.extraEnv[0].value=own"
+        ));
+        let entry = format!("- name: {name}");
+        assert_eq!(env.iter().filter(|line| **line == entry).count(), 1);
+        assert!(env.ends_with(&[entry, "value: own".into()]), "{env:#?}");
     }
 }
 
@@ -96,7 +115,17 @@ fn the_fast_start_is_set_once_wherever_the_members_may_wait_for_commits() {
     for (values, count) in [
         ("nsqdAck=receipt", 0),
         ("extraArgs={--nsqd-ack=commit}", 1),
+        ("extraArgs={-nsqd-ack,commit}", 1),
+        ("extraArgs={--nsqd-ack=receipt}", 0),
+        (
+            "nsqdAck=commit,nsqlookupd.extraArgs={--nsqd-ack,receipt}",
+            0,
+        ),
         ("extraEnv[0].name=RAFTLOOKUPD_NSQD_ACK", 1),
+        (
+            "extraEnv[0].name=RAFTLOOKUPD_NSQD_ACK,nsqlookupd.extraEnv[0].value=receipt",
+            0,
+        ),
         (
             "nsqdAck=commit,nsqlookupd.extraEnv[0].name=RAFTLOOKUPD_FAST_NSQD_START",
             1,

@@ -44,8 +44,8 @@ nsqlookupd:
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
   extraArgs: []
 
-  # Environment variables for the members, in the format of a container's env and envFrom. To override a variable that the
-  # chart sets, add its flag to extraArgs.
+  # Environment variables for the members, in the format of a container's env and envFrom. An entry of extraEnv replaces the
+  # chart's variable of the same name, but an entry of extraEnvFrom does not.
   extraEnv: []
   extraEnvFrom: []
 

@@ -62,25 +62,28 @@ The user's labels and annotations, to follow the chart's own labels. Takes `root
 {{- end }}
 {{- end }}
 
-{{/* Not empty if extraEnv has this variable. Takes `root` and `name`. Server-side apply refuses a variable that occurs twice. */}}
-{{- define "raftlookupd.hasExtraEnv" -}}
-{{- range .root.Values.nsqlookupd.extraEnv -}}
-{{- if eq .name $.name }}yes{{ end -}}
+{{/*
+The value that extraArgs or extraEnv gives to a setting of a member, or nothing. As in the member, a flag overrides a variable.
+A variable whose value the chart cannot read gives "unknown". Takes `root` and `flag`, without dashes.
+*/}}
+{{- define "raftlookupd.extraSetting" -}}
+{{- $lookupd := .root.Values.nsqlookupd -}}
+{{- $variable := printf "RAFTLOOKUPD_%s" (.flag | upper | replace "-" "_") -}}
+{{- $value := "" -}}
+{{- range $lookupd.extraEnv -}}
+{{- if eq .name $variable }}{{ $value = .value | default "unknown" }}{{ end -}}
 {{- end -}}
-{{- end }}
-
-{{/* Not empty if extraArgs or extraEnv has this setting of a member. Takes `root` and `flag`, without dashes. */}}
-{{- define "raftlookupd.hasExtraSetting" -}}
-{{- range .root.Values.nsqlookupd.extraArgs -}}
-{{- if regexMatch (printf "^--?%s(=|$)" $.flag) . }}yes{{ end -}}
+{{- $prefix := printf " --?%s[= ]" .flag -}}
+{{- range regexFindAll (print $prefix "[^ ]+") (print " " (join " " $lookupd.extraArgs)) -1 -}}
+{{- $value = regexReplaceAll $prefix . "" -}}
 {{- end -}}
-{{- include "raftlookupd.hasExtraEnv" (dict "root" .root "name" (printf "RAFTLOOKUPD_%s" (.flag | upper | replace "-" "_"))) -}}
+{{- $value -}}
 {{- end }}
 
 {{/* Not empty if the members get settings that the chart cannot read, and that its own variables would override. */}}
 {{- define "raftlookupd.hasUnseenSettings" -}}
 {{- if .Values.nsqlookupd.extraEnvFrom }}yes{{ end -}}
-{{- include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "config") -}}
+{{- include "raftlookupd.extraSetting" (dict "root" . "flag" "config") -}}
 {{- end }}
 
 {{/*
@@ -92,10 +95,10 @@ because `helm upgrade --reuse-values` lacks new values.
 {{- $secrets := include "raftlookupd.secrets" . | fromYaml -}}
 {{- $isGuarded := or $secrets.cluster $secrets.peerTls -}}
 {{- range list "peer-allow" "cluster-secret-file" "peer-tls-cert" -}}
-{{- $isGuarded = or $isGuarded (include "raftlookupd.hasExtraSetting" (dict "root" $ "flag" .)) -}}
+{{- $isGuarded = or $isGuarded (include "raftlookupd.extraSetting" (dict "root" $ "flag" .)) -}}
 {{- end -}}
 {{- if $lookupd.peerAllow -}}
-{{- if include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "peer-allow") -}}
+{{- if include "raftlookupd.extraSetting" (dict "root" . "flag" "peer-allow") -}}
 {{- fail "nsqlookupd.peerAllow is set, but extraArgs or extraEnv also has that list: remove one of the two" -}}
 {{- end -}}
 {{- join "," $lookupd.peerAllow -}}
@@ -108,6 +111,39 @@ because `helm upgrade --reuse-values` lacks new values.
 {{- end -}}
 0.0.0.0/0,::/0
 {{- end -}}
+{{- end }}
+
+{{/*
+The members' environment: the chart's variables, and then extraEnv. An entry of extraEnv replaces the chart's variable of the
+same name, because server-side apply refuses a variable that occurs twice. The settings here are not flags, so that a rollback
+of only the image works: earlier releases ignore unknown variables.
+*/}}
+{{- define "raftlookupd.env" -}}
+{{- $lookupd := .Values.nsqlookupd -}}
+{{- $secrets := include "raftlookupd.secrets" . | fromYaml -}}
+{{- $nsqdAck := include "raftlookupd.extraSetting" (dict "root" . "flag" "nsqd-ack") | default $lookupd.nsqdAck | default "receipt" -}}
+{{- /* An empty value leaves the variable out, and a map is the source of its value. */ -}}
+{{- $variables := dict
+  "POD_NAME" (dict "fieldRef" (dict "fieldPath" "metadata.name"))
+  "RAFTLOOKUPD_FAST_NSQD_START" (ternary "on" "" (ne $nsqdAck "receipt"))
+  "RAFTLOOKUPD_NSQD_ACK" $lookupd.nsqdAck
+  "RAFTLOOKUPD_NSQD_TLS_CERT" (ternary "/secrets/nsqd-tls/tls.crt" "" (hasKey $secrets "nsqdTls"))
+  "RAFTLOOKUPD_NSQD_TLS_KEY" (ternary "/secrets/nsqd-tls/tls.key" "" (hasKey $secrets "nsqdTls"))
+  "RAFTLOOKUPD_NSQD_TLS_ROOT_CA_FILE" (ternary "/secrets/nsqd-ca/ca.crt" "" (hasKey $secrets "nsqdCa"))
+  "RAFTLOOKUPD_PEER_ALLOW" (include "raftlookupd.peerAllow" .)
+  "RAFTLOOKUPD_REPAIR_ALLOW" (join "," $lookupd.repairAllow)
+  "RAFTLOOKUPD_REPAIR_CHANNELS" (ternary "off" "" (eq (toString $lookupd.repairChannels) "false"))
+-}}
+{{- range $lookupd.extraEnv -}}
+{{- $variables = omit $variables .name -}}
+{{- end -}}
+{{- $env := list -}}
+{{- range $name, $value := $variables -}}
+{{- if $value -}}
+{{- $env = append $env (dict "name" $name (ternary "valueFrom" "value" (kindIs "map" $value)) $value) -}}
+{{- end -}}
+{{- end -}}
+{{- concat $env ($lookupd.extraEnv | default list) | toYaml -}}
 {{- end }}
 
 {{/* Empty without a certificate. */}}

@@ -125,48 +125,7 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env:
-            {{- /* Not flags, so that a rollback of only the image works: earlier releases ignore unknown variables. */}}
-            {{- with include "raftlookupd.peerAllow" . }}
-            - name: RAFTLOOKUPD_PEER_ALLOW
-              value: {{ . | quote }}
-            {{- end }}
-            {{- with $lookupd.nsqdAck }}
-            - name: RAFTLOOKUPD_NSQD_ACK
-              value: {{ . | quote }}
-            {{- end }}
-            {{- $mayCommit := or (eq (toString $lookupd.nsqdAck) "commit") (include "raftlookupd.hasExtraSetting" (dict "root" . "flag" "nsqd-ack")) }}
-            {{- if and $mayCommit (not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_FAST_NSQD_START"))) }}
-            - name: RAFTLOOKUPD_FAST_NSQD_START
-              value: "on"
-            {{- end }}
-            {{- /* Also "on", which is not the default of the images up to 0.16.1, unless it could override a user's "off". */}}
-            {{- $isOff := eq (toString $lookupd.repairChannels) "false" }}
-            {{- $hasUnseenSettings := include "raftlookupd.hasUnseenSettings" . }}
-            {{- if and (or $isOff (not $hasUnseenSettings)) (not (include "raftlookupd.hasExtraEnv" (dict "root" . "name" "RAFTLOOKUPD_REPAIR_CHANNELS"))) }}
-            - name: RAFTLOOKUPD_REPAIR_CHANNELS
-              value: {{ $isOff | ternary "off" "on" | quote }}
-            {{- end }}
-            {{- with $lookupd.repairAllow }}
-            - name: RAFTLOOKUPD_REPAIR_ALLOW
-              value: {{ join "," . | quote }}
-            {{- end }}
-            {{- if $secrets.nsqdCa }}
-            - name: RAFTLOOKUPD_NSQD_TLS_ROOT_CA_FILE
-              value: /secrets/nsqd-ca/ca.crt
-            {{- end }}
-            {{- if $secrets.nsqdTls }}
-            - name: RAFTLOOKUPD_NSQD_TLS_CERT
-              value: /secrets/nsqd-tls/tls.crt
-            - name: RAFTLOOKUPD_NSQD_TLS_KEY
-              value: /secrets/nsqd-tls/tls.key
-            {{- end }}
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            {{- with $lookupd.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "raftlookupd.env" . | nindent 12 }}
           {{- with $lookupd.extraEnvFrom }}
           envFrom:
             {{- toYaml . | nindent 12 }}
