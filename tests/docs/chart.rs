@@ -1,8 +1,8 @@
 //! Renders the Helm chart, and compares the result with `chart.txt`. Needs `helm`. Also renders overlays of the kustomize
 //! manifests, which needs `kubectl`.
 //!
-//! `chart.txt` begins with what the defaults give. After that, each section has flags of `helm template`, and the lines
-//! that they remove and add.
+//! `chart.txt` begins with what the defaults and a cluster secret give. After that, each section has flags of
+//! `helm template`, and the lines that they remove and add.
 
 use std::process::{Command, Output};
 
@@ -88,7 +88,7 @@ fn extra_env_replaces_the_variables_of_the_chart() {
     }
     let all = "--show-only=templates/statefulset.yaml \
         --set=nsqlookupd.nsqdAck=commit,nsqlookupd.repairChannels=false,nsqlookupd.repairAllow={::1} \
-        --set=nsqlookupd.secrets.nsqdCa=ca,nsqlookupd.secrets.nsqdTls=client,nsqlookupd.secrets.cluster=secret";
+        --set=nsqlookupd.secrets.nsqdCa=ca,nsqlookupd.secrets.nsqdTls=client,nsqlookupd.peerAllow={::1}";
     let variables = |flags: &str| {
         let lines = render(flags).into_iter().map(|line| line.trim().to_owned());
         let env = lines.skip_while(|line| line != "env:");
@@ -96,8 +96,9 @@ fn extra_env_replaces_the_variables_of_the_chart() {
     };
     let ours = variables(all);
     let names = Vec::from_iter(ours.iter().filter_map(|line| line.strip_prefix("- name: ")));
-    assert_eq!(names.len(), 8, "{ours:#?}");
-    for name in names {
+    assert_eq!(names.len(), 9, "{ours:#?}");
+    // A second list is refused.
+    for name in names.iter().filter(|name| !name.ends_with("PEER_ALLOW")) {
         let env = variables(&format!(
             "{all} --set=nsqlookupd.extraEnv[0].name={name},nsqlookupd.extraEnv[0].value=own"
         ));
@@ -141,35 +142,54 @@ fn the_fast_start_is_set_once_wherever_the_members_may_wait_for_commits() {
 }
 
 #[test]
-fn the_peer_port_is_guarded_without_widening_a_list() {
+fn the_chart_renders_only_with_a_guard_for_the_peer_port() {
     if !has_helm() {
         return;
     }
-    // `helm upgrade --reuse-values` from 0.16.1 lacks the value.
-    assert_eq!(render("--set=nsqlookupd.peerAllow=null"), render(""));
+    let without_secret = |value| format!("--set=nsqlookupd.secrets.cluster=,nsqlookupd.{value}");
     for value in [
-        "secrets.cluster=secret",
         "secrets.peerTls=certificate",
         "peerAllow={10.0.0.0/8}",
         "extraArgs={--peer-allow=10.0.0.0/8}",
-        "extraArgs={--cluster-secret-file=/secret}",
+        "extraArgs={--cluster-secret-file,/secret}",
         "extraEnv[0].name=RAFTLOOKUPD_PEER_ALLOW",
     ] {
-        for policy in [true, false] {
-            let flags =
-                format!("--set=nsqlookupd.{value},nsqlookupd.networkPolicy.enabled={policy}");
-            assert!(!render(&flags).concat().contains("0.0.0.0/0"), "{flags}");
-        }
+        let rendered = render(&without_secret(value)).concat();
+        assert!(!rendered.contains("0.0.0.0/0"), "{value}");
     }
+    let manual = read_repo_file("docs/kubernetes.md");
+    let create_secret = manual
+        .lines()
+        .find(|line| line.starts_with("kubectl create secret generic lookup-secret "))
+        .unwrap();
+    // The chart cannot see whether the last two contain a guard.
     for value in [
-        "networkPolicy.enabled=false",
+        "peerAllow=null",
+        "networkPolicy.enabled=true",
         "extraArgs={--config=/member.toml}",
         "extraEnvFrom[0].configMapRef.name=settings",
-        "extraArgs={--peer-allow=::1},nsqlookupd.peerAllow={10.0.0.0/8}",
     ] {
-        let refused = template(&format!("--set=nsqlookupd.{value}"));
+        let refused = template(&without_secret(value));
         let error = String::from_utf8_lossy(&refused.stderr);
-        assert!(error.contains("nsqlookupd.peerAllow"), "{refused:?}");
+        assert!(error.contains(create_secret), "{refused:?}");
+        assert!(error.contains("--set nsqlookupd.secrets.cluster=lookup-secret"));
+    }
+}
+
+#[test]
+fn two_lists_for_the_peer_port_are_refused() {
+    if !has_helm() {
+        return;
+    }
+    for value in [
+        "extraArgs={--peer-allow=::1}",
+        "extraEnv[0].name=RAFTLOOKUPD_PEER_ALLOW",
+    ] {
+        let refused = template(&format!(
+            "--set=nsqlookupd.peerAllow={{10.0.0.0/8}},nsqlookupd.{value}"
+        ));
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(error.contains("remove one of the two"), "{refused:?}");
     }
 }
 
@@ -238,7 +258,7 @@ fn labels_stay_valid_with_build_metadata_in_the_version() {
     assert!(packaged.status.success(), "{packaged:?}");
     let chart = directory.path().join(format!("raftlookupd-{version}.tgz"));
     let output = Command::new("helm")
-        .args(["template", "lookup"])
+        .args(["template", "lookup", "--set=nsqlookupd.secrets.cluster=s"])
         .arg(chart)
         .output()
         .unwrap();
@@ -334,6 +354,7 @@ fn template(flags: &str) -> Output {
         .args(["template", "lookup", "--namespace=nsq"])
         // Helm applies --set after --set-json, whatever their order.
         .arg("--set-json=image.tag=\"TAG\"")
+        .arg("--set-json=nsqlookupd.secrets.cluster=\"my-secret\"")
         .args(flags.split_whitespace())
         .arg(repo_root().join("deploy/helm/raftlookupd"))
         .output()

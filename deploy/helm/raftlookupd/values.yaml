@@ -59,7 +59,7 @@ nsqlookupd:
 
   # Names of Secrets in the release's namespace: see docs/kubernetes.md. Members use a changed Secret without a restart.
   secrets:
-    # Has the key `secret`, with which members authenticate each other.
+    # Has the key `secret`, with which members authenticate each other. Required, unless you set peerTls or peerAllow.
     cluster:
     # Has the key `auth.toml`, with the tokens of HTTP clients.
     tokens:
@@ -109,11 +109,11 @@ nsqlookupd:
   podDisruptionBudget:
     enabled: true
 
-  # The networks from which members may connect to each other, such as [10.244.0.0/16]. If the list is empty, the chart relies
-  # on secrets.cluster, secrets.peerTls or the network policy. See "The peer port" in docs/kubernetes.md.
+  # The networks from which members may connect to each other. Without secrets.cluster or secrets.peerTls, any pod in these
+  # networks that reaches the peer port can take a member's place. See "The peer port" in docs/kubernetes.md.
   peerAllow: []
 
-  # Only members may connect to the peer port, which has no authentication by default.
+  # Admits only members to the peer port, if your network plugin enforces policies.
   networkPolicy:
     enabled: true
     # More ingress rules, in the format of a NetworkPolicy. See "Service meshes" in docs/kubernetes.md.

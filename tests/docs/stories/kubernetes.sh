@@ -6,7 +6,7 @@ kubectl() {
   "${command[@]/#RAFTLOOKUPD_ENDPOINTS=*/RAFTLOOKUPD_ENDPOINTS=127.0.0.1:4161,127.0.0.2:4161,127.0.0.3:4161}"
 }
 
-for text in 'helm install lookup' 'kubectl taint' 'helm get values' 'kubectl create secret' 'kubectl patch pvc' 'kubectl apply'; do
+for text in 'helm install lookup' 'kubectl taint' 'helm get values' 'kubectl patch pvc' 'kubectl apply'; do
   skip "$text" 'needs Kubernetes'
 done
 cluster

@@ -80,37 +80,33 @@ A variable whose value the chart cannot read gives "unknown". Takes `root` and `
 {{- $value -}}
 {{- end }}
 
-{{/* Not empty if the members get settings that the chart cannot read, and that its own variables would override. */}}
-{{- define "raftlookupd.hasUnseenSettings" -}}
-{{- if .Values.nsqlookupd.extraEnvFrom }}yes{{ end -}}
-{{- include "raftlookupd.extraSetting" (dict "root" . "flag" "config") -}}
-{{- end }}
-
-{{/*
-The members' --peer-allow, or nothing if something else guards the peer port. The default is here and not in values.yaml,
-because `helm upgrade --reuse-values` lacks new values.
-*/}}
-{{- define "raftlookupd.peerAllow" -}}
-{{- $lookupd := .Values.nsqlookupd -}}
+{{/* Fails unless the members have a cluster secret, peer TLS or exactly one allow-list. */}}
+{{- define "raftlookupd.checkPeerGuard" -}}
+{{- $peerAllow := .Values.nsqlookupd.peerAllow -}}
 {{- $secrets := include "raftlookupd.secrets" . | fromYaml -}}
-{{- $isGuarded := or $secrets.cluster $secrets.peerTls -}}
-{{- range list "peer-allow" "cluster-secret-file" "peer-tls-cert" -}}
+{{- $isGuarded := or $secrets.cluster $secrets.peerTls $peerAllow -}}
+{{- range list "cluster-secret-file" "peer-tls-cert" "peer-allow" -}}
 {{- $isGuarded = or $isGuarded (include "raftlookupd.extraSetting" (dict "root" $ "flag" .)) -}}
 {{- end -}}
-{{- if $lookupd.peerAllow -}}
-{{- if include "raftlookupd.extraSetting" (dict "root" . "flag" "peer-allow") -}}
+{{- if not $isGuarded -}}
+{{- fail (include "raftlookupd.unguardedError" .) -}}
+{{- end -}}
+{{- if and $peerAllow (include "raftlookupd.extraSetting" (dict "root" . "flag" "peer-allow")) -}}
 {{- fail "nsqlookupd.peerAllow is set, but extraArgs or extraEnv also has that list: remove one of the two" -}}
 {{- end -}}
-{{- join "," $lookupd.peerAllow -}}
-{{- else if not $isGuarded -}}
-{{- if not $lookupd.networkPolicy.enabled -}}
-{{- fail "nothing guards the members' peer port, because nsqlookupd.networkPolicy.enabled is false: set nsqlookupd.peerAllow to the networks of the members' pods. A new cluster can set nsqlookupd.secrets.cluster instead" -}}
-{{- end -}}
-{{- if include "raftlookupd.hasUnseenSettings" . -}}
-{{- fail "the chart's default for the peer port would override an allow-list in nsqlookupd.extraEnvFrom or in a configuration file: set nsqlookupd.peerAllow to the networks of the members' pods, or to [0.0.0.0/0, ::/0] to rely on the network policy" -}}
-{{- end -}}
-0.0.0.0/0,::/0
-{{- end -}}
+{{- end }}
+
+{{/* The chart generates no secret, because a random value would change at each `helm template`. */}}
+{{- define "raftlookupd.unguardedError" -}}
+{{- $namespace := .Release.Namespace -}}
+nothing guards the members' peer port, so any pod could take a member's place. Create a cluster secret:
+
+  kubectl get namespace {{ $namespace }} || kubectl create namespace {{ $namespace }}
+  kubectl create secret generic {{ .Release.Name }}-secret --namespace {{ $namespace }} --from-literal=secret=$(openssl rand -hex 32)
+
+Then repeat your command with --set nsqlookupd.secrets.cluster={{ .Release.Name }}-secret
+A running cluster refuses writes for about 45 seconds while it gets its first secret.
+To use peer TLS or nsqlookupd.peerAllow instead, see "The peer port" in docs/kubernetes.md.
 {{- end }}
 
 {{/*
@@ -130,7 +126,7 @@ of only the image works: earlier releases ignore unknown variables.
   "RAFTLOOKUPD_NSQD_TLS_CERT" (ternary "/secrets/nsqd-tls/tls.crt" "" (hasKey $secrets "nsqdTls"))
   "RAFTLOOKUPD_NSQD_TLS_KEY" (ternary "/secrets/nsqd-tls/tls.key" "" (hasKey $secrets "nsqdTls"))
   "RAFTLOOKUPD_NSQD_TLS_ROOT_CA_FILE" (ternary "/secrets/nsqd-ca/ca.crt" "" (hasKey $secrets "nsqdCa"))
-  "RAFTLOOKUPD_PEER_ALLOW" (include "raftlookupd.peerAllow" .)
+  "RAFTLOOKUPD_PEER_ALLOW" (join "," $lookupd.peerAllow)
   "RAFTLOOKUPD_REPAIR_ALLOW" (join "," $lookupd.repairAllow)
   "RAFTLOOKUPD_REPAIR_CHANNELS" (ternary "off" "" (eq (toString $lookupd.repairChannels) "false"))
 -}}

@@ -11,6 +11,7 @@
 {{- if and .Release.IsInstall (include "raftlookupd.disabled" .) }}
 {{- fail (include "raftlookupd.disabled" .) }}
 {{- end }}
+{{- include "raftlookupd.checkPeerGuard" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
