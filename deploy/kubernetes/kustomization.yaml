@@ -1,3 +1,4 @@
+# kubectl create secret generic raftlookupd-secret --namespace nsq --from-literal=secret=$(openssl rand -hex 32)
 # kubectl apply -k deploy/kubernetes --namespace nsq
 #
 # Three members. docs/kubernetes.md explains how to scale, upgrade and repair them.
@@ -11,8 +12,9 @@ resources:
 configurations:
   - name-references.yaml
 #components:
-#  - monitoring     # needs the Prometheus operator
-#  - beside-chart   # if the Helm chart is installed in the same namespace
+#  - monitoring        # needs the Prometheus operator
+#  - beside-chart      # if the Helm chart is installed in the same namespace
+#  - allow-all-peers   # relies on the network policy instead of the cluster secret
 images:
   - name: raftlookupd
     newTag: 0.17.0

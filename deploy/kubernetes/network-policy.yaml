@@ -1,4 +1,4 @@
-# Without --cluster-secret-file or TLS, whoever reaches the peer port can change the cluster: only members may connect.
+# Admits only members to the peer port, if your network plugin enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

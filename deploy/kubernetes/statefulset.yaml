@@ -62,10 +62,9 @@ spec:
             - --initial-cluster=$(SET_NAME)-0=$(SET_NAME)-0.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-1=$(SET_NAME)-1.$(SET_NAME).$(POD_NAMESPACE).svc:4162,$(SET_NAME)-2=$(SET_NAME)-2.$(SET_NAME).$(POD_NAMESPACE).svc:4162
             - --data-path=/data
           env:
-            # Pods get new addresses, so network-policy.yaml guards the peer port instead. Without that policy, list the
-            # members' networks here, or add a cluster secret. This variable overrides envFrom and a configuration file.
-            - name: RAFTLOOKUPD_PEER_ALLOW
-              value: "0.0.0.0/0,::/0"
+            # The members authenticate each other with this secret. kustomization.yaml shows how to create it.
+            - name: RAFTLOOKUPD_CLUSTER_SECRET_FILE
+              value: /raftlookupd-secret/secret
             - name: SET_NAME
               valueFrom:
                 fieldRef:
@@ -167,9 +166,15 @@ spec:
             # Profiles are written here.
             - name: tmp
               mountPath: /tmp
+            - name: raftlookupd-secret
+              mountPath: /raftlookupd-secret
+              readOnly: true
       volumes:
         - name: tmp
           emptyDir: {}
+        - name: raftlookupd-secret
+          secret:
+            secretName: raftlookupd-secret
   volumeClaimTemplates:
     - metadata:
         name: data

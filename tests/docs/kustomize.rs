@@ -70,6 +70,41 @@ fn other_applications_render_the_same_beside_the_manifests() {
     assert_eq!(shop(&["shop.yaml", "base", "topics.yaml"]), alone);
 }
 
+#[test]
+fn the_members_have_a_secret_unless_an_overlay_allows_all_peers() {
+    if !has_kubectl() {
+        return;
+    }
+    let members = |components: &[&str], patches: &[&Value]| {
+        let overlay = json!({"resources": ["base"], "namePrefix": "live-", "components": components, "patches": patches});
+        render(&overlay).concat()
+    };
+    let guarded = members(&[], &[]);
+    assert!(guarded.contains("CLUSTER_SECRET_FILE"), "{guarded}");
+    // The name in the manual's command, which a prefix does not change.
+    assert!(guarded.contains("secretName: raftlookupd-secret\n"));
+    assert!(!guarded.contains("PEER_ALLOW"), "{guarded}");
+
+    let component = ["base/allow-all-peers"];
+    let open = members(&component, &[]);
+    assert!(open.contains("value: 0.0.0.0/0,::/0\n"), "{open}");
+    assert!(!open.to_lowercase().contains("secret\n"), "{open}");
+    assert!(!open.contains("CLUSTER_SECRET_FILE"), "{open}");
+
+    // An overlay can narrow the list by its name, or as the first entry of `env`.
+    let list = "10.244.0.0/16";
+    let container =
+        json!({"name": "raftlookupd", "env": [{"name": "RAFTLOOKUPD_PEER_ALLOW", "value": list}]});
+    for patch in [
+        json!({"kind": "StatefulSet", "metadata": {"name": "raftlookupd"}, "spec": {"template": {"spec": {"containers": [container]}}}}),
+        json!([{"op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": list}]),
+    ] {
+        let patch = json!({"target": {"kind": "StatefulSet"}, "patch": patch.to_string()});
+        let narrowed = members(&component, &[&patch]);
+        assert_eq!(narrowed, open.replace("0.0.0.0/0,::/0", list));
+    }
+}
+
 /// An application in which many values happen to be the name of its Service.
 fn shop_objects() -> String {
     let name = "postgres";
