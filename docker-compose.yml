@@ -1,37 +1,54 @@
 # A demo with three members, an nsqd and nsqadmin. "Docker Compose" in docs/quick-start.md shows how to use it.
 #
-# Nothing here requires authentication, so all ports are published on 127.0.0.1 only. Port 4160 is not published: an nsqd
+# Clients need no authentication here, so all ports are published on 127.0.0.1 only. Port 4160 is not published: an nsqd
 # on the host could not resolve the members' names to fetch the channels of a new topic.
 
 x-member: &member
   # Each member gets its own tag for the same image. Parallel builds of one tag can fail with "already exists".
   build: .
   restart: unless-stopped
+  depends_on:
+    secret: { condition: service_completed_successfully }
   environment:
     RAFTLOOKUPD_INITIAL_CLUSTER: a=lookupd-a:4162,b=lookupd-b:4162,c=lookupd-c:4162
-    # The members' addresses are not known in advance. The peer port is not published, so only this machine and the
-    # containers in the demo's network reach it.
-    RAFTLOOKUPD_PEER_ALLOW: "0.0.0.0/0,::/0"
+    RAFTLOOKUPD_CLUSTER_SECRET_FILE: /secret/cluster.secret
     # For commands such as `docker compose exec lookupd-a raftlookupd doctor`.
     RAFTLOOKUPD_ENDPOINTS: lookupd-a:4161,lookupd-b:4161,lookupd-c:4161
 
 services:
+  # Creates the secret with which the members authenticate each other, unless it exists, and exits. Any image with a shell will do.
+  secret:
+    image: nsqio/nsq:v1.3.0
+    network_mode: none
+    working_dir: /secret
+    command:
+      - sh
+      - -ec
+      - |
+        if [ ! -s cluster.secret ]; then
+          umask 077
+          head -c 32 /dev/urandom | base64 >new.secret
+          chown 1000 new.secret # the members' user
+          mv new.secret cluster.secret
+        fi
+    volumes: ["secret:/secret"]
+
   lookupd-a:
     <<: *member
     command: raftlookupd --name=a --broadcast-address=lookupd-a
-    volumes: ["data-a:/data"]
+    volumes: ["data-a:/data", "secret:/secret:ro"]
     ports: ["127.0.0.1:4161:4161"]
 
   lookupd-b:
     <<: *member
     command: raftlookupd --name=b --broadcast-address=lookupd-b
-    volumes: ["data-b:/data"]
+    volumes: ["data-b:/data", "secret:/secret:ro"]
     ports: ["127.0.0.1:4261:4161"]
 
   lookupd-c:
     <<: *member
     command: raftlookupd --name=c --broadcast-address=lookupd-c
-    volumes: ["data-c:/data"]
+    volumes: ["data-c:/data", "secret:/secret:ro"]
     ports: ["127.0.0.1:4361:4161"]
 
   nsqd:
@@ -83,4 +100,5 @@ volumes:
   data-a:
   data-b:
   data-c:
+  secret:
   nsqd:
