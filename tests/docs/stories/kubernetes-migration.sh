@@ -1,4 +1,4 @@
-for text in 'aliases.service' 'ips=$(' '--replicas=1' 'enabled=false' 'enabled=true' 'rollout restart' 'helm uninstall' \
-  'OLD=http' '-f members.yaml' 'replicaCount=0'; do
+for text in 'upgrade_nsq()' 'aliases.service' 'ips=$(' '--replicas=1' 'enabled=false' 'enabled=true' 'rollout restart' \
+  'helm uninstall' 'OLD=http' '-f members.yaml' 'replicaCount=0'; do
   skip "$text" 'needs Kubernetes'
 done
