@@ -57,6 +57,10 @@ const MAX_ROUNDS: u32 = MAX_IDLE_CONNECTIONS;
 /// millisecond.
 const MIN_OVERLAPPED_ROUND: Duration = Duration::from_millis(2);
 
+/// After this many rounds with a single caller, a round begins without a look for further requests. That look polls the
+/// sockets and wakes another thread, which is an eighth of the cost of a lookup that shares its round with nobody.
+const MAX_UNSHARED_ROUNDS: u8 = 8;
+
 /// Obtains read indexes from the cluster.
 pub(crate) trait FetchReadIndex: Send + Sync + 'static {
     /// The index that must be applied before a read that starts now; `None` if no leader has confirmed one.
@@ -96,12 +100,19 @@ struct Waiters {
     next_round: u64,
     /// Whether a caller has arrived, or a round has ended, since the last round began.
     has_changed: bool,
+    /// How many rounds in a row have ended with at most one caller waiting.
+    unshared_rounds: u8,
 }
 
 impl Waiters {
     fn push(&mut self, waiter: oneshot::Sender<()>) {
         self.queue.push_back((self.next_round, waiter));
         self.has_changed = true;
+    }
+
+    /// Whether callers have recently arrived together.
+    fn expects_more_callers(&self) -> bool {
+        self.unshared_rounds < MAX_UNSHARED_ROUNDS
     }
 
     /// Returns the number of a new round, if one is needed.
@@ -117,6 +128,10 @@ impl Waiters {
     /// Releases the callers that arrived before the `confirmed` round began. The others get another round, even if one
     /// is in progress for them: that round may have to open a connection first.
     fn end_round(&mut self, confirmed: Option<u64>) {
+        self.unshared_rounds = match self.queue.len() {
+            0 | 1 => self.unshared_rounds.saturating_add(1),
+            _ => 0,
+        };
         let count = self
             .queue
             .partition_point(|(first, _)| Some(*first) <= confirmed);
@@ -243,9 +258,11 @@ impl Barrier {
             };
             let Some(number) = self.waiters.lock().begin_round(is_failing) else {
                 self.round_needed.notified().await;
-                // Requests that have already arrived on other connections join this round, instead of
-                // waiting for the next one.
-                tokio::task::yield_now().await;
+                if self.waiters.lock().expects_more_callers() {
+                    // Requests that have already arrived on other connections join this round, instead of waiting
+                    // for the next one.
+                    tokio::task::yield_now().await;
+                }
                 continue;
             };
             let started = Instant::now();

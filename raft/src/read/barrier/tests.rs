@@ -344,3 +344,19 @@ fn a_read_is_as_new_as_the_start_of_its_round() {
         assert_eq!(fixture.barrier.last_confirmed(), Some(started));
     });
 }
+
+#[test]
+fn a_round_waits_for_more_callers_only_while_rounds_are_shared() {
+    let mut waiters = Waiters::default();
+    let mut run_round = |callers: usize| {
+        let channels = Vec::from_iter((0..callers).map(|_| oneshot::channel()));
+        let (senders, _receivers): (Vec<_>, Vec<_>) = channels.into_iter().unzip();
+        senders.into_iter().for_each(|sender| waiters.push(sender));
+        let round = waiters.begin_round(false);
+        waiters.end_round(round);
+        waiters.expects_more_callers()
+    };
+    let expected_more = (0..1_000).filter(|_| run_round(1)).count();
+    assert_eq!(expected_more, usize::from(MAX_UNSHARED_ROUNDS) - 1);
+    assert!(run_round(2) && run_round(1));
+}
