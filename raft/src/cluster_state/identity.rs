@@ -106,6 +106,7 @@ impl IncarnationCounter {
         self.identity.incarnation = self.identity.incarnation.max(recorded) + 1;
         self.file.save(&self.identity)?;
         self.local_identity
+            .rollback
             .raise_incarnation(self.identity.incarnation);
         Ok(self.identity.incarnation)
     }

@@ -12,7 +12,7 @@ use raftlookupd_storage::own_files::ROLLBACK_FILE;
 use raftlookupd_storage::record_file::RecordFile;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::identity::handshake::WitnessRecords;
+use crate::peer::identity::rollback::WitnessRecords;
 
 /// Names the contents in error messages.
 const DESCRIPTION: &str = "the records of a rollback";

@@ -240,7 +240,7 @@ impl Network {
         let (leader, last) = (request.vote.leader_id, last_log_id(&request));
         let committed_end = request.leader_commit.next_index();
         let (me, contacts) = (self.peers.local_identity(), self.peers.contacts());
-        me.raise_watermark(announced_watermark(&request));
+        me.rollback.raise_watermark(announced_watermark(&request));
         observer::report(|| Observation::Sent {
             vote: request.vote,
             last_entry: last,
@@ -446,14 +446,18 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
     ) -> Result<VoteResponse<MemberId>, RpcError<RaftError<MemberId>>> {
         let (peers, verifier) = (&self.network.peers, &self.network.verifier);
         let candidate = rpc.vote.leader_id;
-        if !peers.local_identity().may_vote_for(rpc.last_log_id) {
+        if !peers
+            .local_identity()
+            .rollback
+            .may_vote_for(rpc.last_log_id)
+        {
             let error =
                 std::io::Error::other("this member lacks entries that it may have acknowledged");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
         // The voter records that this member has voted for itself.
         let watermark = AckWatermark::new(candidate, 0);
-        peers.local_identity().raise_watermark(watermark);
+        peers.local_identity().rollback.raise_watermark(watermark);
         let timeout = option.hard_ttl().saturating_sub(TIMEOUT_MARGIN);
         let mut response = call(peers, self.target, &self.node, rpc, timeout).await?;
         if response.vote_granted {

@@ -273,7 +273,12 @@ impl<C: ElectionCore> ElectionDriver<C> {
 
     /// Runs one campaign: pre-votes, early votes, and then openraft's election.
     async fn campaign(&self, mut state: ElectionState) {
-        if !self.peers.local_identity().may_vote_for(state.last_log_id) {
+        if !self
+            .peers
+            .local_identity()
+            .rollback
+            .may_vote_for(state.last_log_id)
+        {
             // This member was restored, and lacks entries that it may have acknowledged. As the leader, it would overwrite
             // them. The pause keeps the caller from spinning.
             tokio::time::sleep(self.policy.leader_lease).await;

@@ -1,20 +1,22 @@
 //! Fences a process whose data path is a copy: either a duplicate of a running member's data path, or a rolled-back
 //! version of its own.
 //!
-//! No member gives up its data on a peer's word. A member sets its data aside, and rejoins as a new member, only if it
-//! has found that its own data path does not cover a peer's record of it, and the leader has then
-//! [confirmed](quorum_confirmation) a quorum without it.
+//! No member gives up its data on a peer's word. Its only evidence is a peer's record of it that the data path does not
+//! cover. Such a peer is a *witness*, and [`RollbackState`](crate::peer::identity::rollback::RollbackState) keeps what it
+//! has shown. A member that has voted or acknowledged entries since the restore has *continued*.
 //!
-//! If all members are restored at once, each lacks something that the newer copies have recorded, and none can lead
-//! without the others. So if there is no leader and all other voters respond, a member collects their records of it, and
-//! relearns its history from them. Both happen at the start, in `startup::rollback`. Until one of the two is possible,
-//! the member waits, [also after a restart](crate::cluster_state::rollback_file).
+//! | state | evidence | the member | exit | decided in |
+//! |---|---|---|---|---|
+//! | fenced as a duplicate | another process responds at its address | exits, and leaves its data as it is | the operator stops one of the two | [`stop_when_fenced`] |
+//! | fenced as rolled back | a witness that it has dialled, before it has continued | stops, and starts again | it is then waiting | [`stop_when_fenced`] |
+//! | waiting | the same at its start, or [stored](crate::cluster_state::rollback_file) by an earlier start | does not start Raft | once it has stored its records: the leader [confirms](quorum_confirmation) a quorum without it, and it sets its data aside; or there is no leader, all other voters respond, and it relearns its history from them | `startup::rollback` |
+//! | abstaining | a witness calls it, but it cannot dial that witness, and it has not continued | counts towards no quorum, and asks for the operator | no call for 30 s, or it is fenced | [`RollbackState::abstains`](crate::peer::identity::rollback::RollbackState::abstains) |
+//! | outdated | it is its copy's only voter, and has a witness, or a caller with a node id that it has never given out | confirms no reads and no changes | the calls end, or the operator acts | [`only_voter`] |
+//! | forked | a witness, after it has continued | keeps running, because its side may have the only quorum | the leader confirms a quorum without it, and it sets its data aside; or the operator chooses a history | [`forks`] |
+//! | diverged | its state hash differs from the cluster's, which also reveals a fork without a witness | confirms no reads | the operator sets its data aside | [`startup_comparison`](crate::monitor::startup_comparison), and the periodic comparison |
 //!
-//! A copy may know no address of a current member, and learn of its rollback only from the peers that call it. It then
-//! [abstains](LocalIdentity::abstains) while those calls last, and asks for the operator.
-//!
-//! A restored member may also continue before it meets a peer with such a record. The history has then forked: see
-//! [`forks`]. A copy from a member's time as the only voter usually continues at once: see [`only_voter`].
+//! Relearning exists because all members can be restored at once. Each then lacks something that the newer copies have
+//! recorded, and none can lead without the others.
 
 pub(super) mod forks;
 pub(super) mod only_voter;

@@ -118,7 +118,9 @@ impl OpenedMember {
             identity.instance,
             boot_history,
         )?);
-        local_identity.raise_incarnation(identity.incarnation);
+        local_identity
+            .rollback
+            .raise_incarnation(identity.incarnation);
         if let Some(own) = &identity.membership {
             local_identity.set_cluster_node_id(own.cluster_node_id());
         }

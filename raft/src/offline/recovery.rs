@@ -361,7 +361,7 @@ mod tests {
     use crate::cluster_state::identity::OwnMembership;
     use crate::offline::tests::nsqd_with_channel;
     use crate::peer::identity::boot_history::PeerRecord;
-    use crate::peer::identity::handshake::WitnessRecord;
+    use crate::peer::identity::rollback::WitnessRecord;
     use crate::peer::message::LogInfo;
     use crate::tests::fixtures::{first_batch, load_verifier, node, verify_new_process};
 

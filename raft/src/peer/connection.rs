@@ -28,8 +28,9 @@ use crate::peer::frames::{FramedStream, set_request_id};
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::identity::handshake::{
     self, ConnectionRefusal, FenceReason, HandshakeError, HandshakeRequest, HandshakeResponse,
-    LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient, WitnessRecord,
+    LocalIdentity, PROTOCOL_VERSION, PeerIdentity, Recipient,
 };
+use crate::peer::identity::rollback::WitnessRecord;
 use crate::peer::message::{ConnectionClass, Response};
 use crate::socket_options::set_incoming_options;
 use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
@@ -402,12 +403,13 @@ fn evaluate_response(
         .filter(|record| !me.covers_peer_record(record));
     outcome.is_caller_rolled_back = uncovered.is_some();
     if outcome.is_caller_rolled_back || outcome.is_peer_rolled_back() {
-        me.record_conflict(peer.id, address);
+        me.rollback.record_conflict(peer.id, address);
     }
     if let Some(record) = uncovered {
-        me.record_uncovered(&record);
+        me.rollback.record_uncovered(&record);
         let name = reported_by;
-        me.record_witness(peer.id, &name, me.evidence_of(&record));
+        me.rollback
+            .record_witness(peer.id, &name, me.rollback.evidence_of(&record));
         me.fence_unless_forked(peer.id, WitnessRecord { name, record });
     }
     outcome

@@ -77,13 +77,19 @@ async fn is_removed(hello: &Hello, cluster: u128, view: &ClusterView, peers: &Pe
     for (id, node) in others {
         // A peer that was restored from an older copy may only have forgotten this member. If that is not known
         // yet, the peer refuses the record.
-        if peers.local_identity().conflicts().contains_key(&id) {
+        if peers
+            .local_identity()
+            .rollback
+            .conflicts()
+            .contains_key(&id)
+        {
             continue;
         }
         // The handshake would fence a member that abstains. Its next start finds only the listed members again, so with
         // any other it would restart in a loop.
         let mut listed = hello.initial_cluster.iter();
-        if peers.local_identity().abstains() && !listed.any(|(_, at)| *at == node.address) {
+        if peers.local_identity().rollback.abstains() && !listed.any(|(_, at)| *at == node.address)
+        {
             continue;
         }
         let response = peers
@@ -146,7 +152,7 @@ mod tests {
     use tokio::task::JoinSet;
 
     use super::*;
-    use crate::peer::identity::handshake::Evidence;
+    use crate::peer::identity::rollback::Evidence;
     use crate::peer::message::{ClusterInfo, LogInfo, Request, Response};
     use crate::tests::fixtures::{
         FakeHosts, FakeMetrics, fake_peers, hello, local_identity, node, run, verify_new_process,
@@ -290,9 +296,13 @@ mod tests {
     fn a_restored_peer_cannot_confirm_a_removal() {
         run(async {
             let fixture = Fixture::new([misses_us(), misses_us()]);
-            fixture.peers.local_identity().record_conflict(3, "3");
+            fixture
+                .peers
+                .local_identity()
+                .rollback
+                .record_conflict(3, "3");
             assert!(!fixture.detects_removal_within(60).await);
-            fixture.peers.local_identity().forget_conflict(3);
+            fixture.peers.local_identity().rollback.forget_conflict(3);
             assert!(fixture.detects_removal_within(2).await);
         });
     }
@@ -302,7 +312,7 @@ mod tests {
         run(async {
             let fixture = Fixture::new([misses_us(), misses_us()]);
             let me = fixture.peers.local_identity();
-            me.record_witness(4, "m4", Evidence::Record);
+            me.rollback.record_witness(4, "m4", Evidence::Record);
             assert!(!fixture.detects_removal_within(29).await);
             assert!(fixture.detects_removal_within(3).await);
         });

@@ -3,14 +3,15 @@
 //! Members that were restored from older copies may continue before they meet a peer with newer records. From then on,
 //! the two logs cannot be merged: see
 //! [`BootHistory::has_forked`](crate::peer::identity::boot_history::BootHistory::has_forked). A restored member and such
-//! a peer refuse each other's connections, and neither tells the other what to do. The first row that applies decides:
+//! a peer refuse each other's connections, and neither tells the other what to do. [`fencing`](super) lists the states.
+//! This module decides what the member and its operator do in them, by the first row that applies:
 //!
 //! | this member | result |
 //! |---|---|
 //! | lacks something, and the leader [confirms](super::quorum_confirmation) a quorum without it | it sets its data aside, and rejoins as a new member |
 //! | lacks something, and is the [only voter](super::only_voter) | it keeps its data, serves stale responses, and tells the operator the ways out |
 //! | lacks something, has continued, and reaches the peer that shows that | it keeps running, because the cluster may depend on it |
-//! | lacks something, but is only called by such a peer | it keeps its data, and tells the operator the way out. Unless it has continued, it [abstains](crate::peer::identity::handshake::LocalIdentity::abstains) |
+//! | lacks something, but is only called by such a peer | it keeps its data, and tells the operator the way out. Unless it has continued, it [abstains](crate::peer::identity::rollback::RollbackState::abstains) |
 //! | lacks nothing, but cannot follow the leader of a restored peer | it keeps its data, serves stale responses, and tells the operator both ways out |
 //! | has a registry that has diverged for an unknown reason | it keeps its data. It advises to set the data aside only if a quorum without it agrees |
 //!
@@ -39,7 +40,7 @@ use crate::node::fencing::quorum_confirmation::{
     leader_known_at, peer_addresses, request_confirmation,
 };
 use crate::peer::client::PeerClient;
-use crate::peer::identity::handshake::Evidence;
+use crate::peer::identity::rollback::Evidence;
 use crate::peer::message::Hello;
 use crate::peer::verifier::PeerVerifier;
 use crate::runtime::run_blocking;
@@ -135,7 +136,7 @@ impl ForkMonitor {
         if let Some((_, witness)) = witnesses.rfind(|(id, _)| !is_removed(*id)) {
             return Some(Alarm::RolledBack { witness });
         }
-        let mut callers = local_identity.recent_witnesses().into_iter();
+        let mut callers = local_identity.rollback.recent_witnesses().into_iter();
         let caller = callers.find(|caller| match caller.evidence {
             Evidence::Record => true,
             // A caller that was emptied can rejoin under the same id, and only the end of its calls shows that.
@@ -154,7 +155,7 @@ impl ForkMonitor {
 
     /// Whether this member may have the only copy of acknowledged writes. A conflict that could not be checked counts.
     pub(crate) fn may_have_only_copy(&self) -> bool {
-        let conflicts = self.peers.local_identity().conflicts();
+        let conflicts = self.peers.local_identity().rollback.conflicts();
         let harmless_since = self.harmless_since.lock();
         let is_harmless = |id| {
             let since = harmless_since.get(id);
@@ -168,13 +169,15 @@ impl ForkMonitor {
     async fn check_conflicts(&self) -> Conflicts {
         let local_identity = self.peers.local_identity();
         let verifier = &self.verifier;
-        let handshakes = local_identity
-            .conflicts()
-            .into_iter()
-            .map(|(id, address)| async move {
-                let outcome = verifier.identify(&address, verifier.peer_record(id)).await;
-                (id, address, outcome)
-            });
+        let handshakes =
+            local_identity
+                .rollback
+                .conflicts()
+                .into_iter()
+                .map(|(id, address)| async move {
+                    let outcome = verifier.identify(&address, verifier.peer_record(id)).await;
+                    (id, address, outcome)
+                });
         let mut conflicts = Conflicts::default();
         for (id, address, outcome) in join_all(handshakes).await {
             let has_forked = match outcome {
@@ -192,7 +195,7 @@ impl ForkMonitor {
                 // Silence resolves nothing.
                 Err(_) if self.view.is_member(id) => continue,
                 Ok(_) | Err(_) => {
-                    local_identity.forget_conflict(id);
+                    local_identity.rollback.forget_conflict(id);
                     self.harmless_since.lock().remove(&id);
                     continue;
                 }
@@ -309,7 +312,7 @@ mod tests {
             let hosts = FakeHosts::default();
             let (verifier, peers) = hosts.verifier_and_client();
             verify_new_process(&verifier, 2).await;
-            peers.local_identity().record_conflict(2, "2");
+            peers.local_identity().rollback.record_conflict(2, "2");
             let mut monitor = monitor(
                 FakeMetrics::new(&[&[1, 2, 3]], None).view(),
                 verifier,
@@ -325,7 +328,11 @@ mod tests {
                 assert_eq!(monitor.may_have_only_copy(), is_protected);
             }
             monitor.peers = peers_with_leader(7, || {});
-            monitor.peers.local_identity().record_conflict(2, "2");
+            monitor
+                .peers
+                .local_identity()
+                .rollback
+                .record_conflict(2, "2");
             monitor.check_conflicts().await;
             assert!(monitor.may_have_only_copy(), "the peer has a leader now");
         });
@@ -341,10 +348,10 @@ mod tests {
             let alarm = || monitor.choose_alarm(Conflicts::default(), false);
             let witness = "m2".into();
             let raised = Some(Alarm::RollbackShownByCaller { witness });
-            me.record_witness(2, "m2", Evidence::UnknownId);
+            me.rollback.record_witness(2, "m2", Evidence::UnknownId);
             for (evidence, seconds) in [(Evidence::Record, 29), (Evidence::RecordAfterFork, 5)] {
                 assert_eq!(alarm(), None);
-                me.record_witness(2, "m2", evidence);
+                me.rollback.record_witness(2, "m2", evidence);
                 sleep(Duration::from_secs(seconds)).await;
                 assert_eq!(alarm(), raised);
                 sleep(Duration::from_secs(2)).await;
@@ -356,9 +363,10 @@ mod tests {
                 leader_events: vec![Event::RemoveMember { member: 2 }],
             };
             monitor.state.write(|db| db.apply(&removal)).unwrap();
-            me.record_witness(2, "m2", Evidence::RecordAfterFork);
+            me.rollback
+                .record_witness(2, "m2", Evidence::RecordAfterFork);
             assert_eq!(alarm(), None);
-            me.record_witness(2, "m2", Evidence::Record);
+            me.rollback.record_witness(2, "m2", Evidence::Record);
             assert_eq!(alarm(), raised, "a member that abstains must say why");
         });
     }
@@ -473,11 +481,12 @@ mod tests {
                 monitor
                     .peers
                     .local_identity()
+                    .rollback
                     .record_conflict(id, &node(id).address);
             }
             monitor.check_conflicts().await;
             assert_eq!(
-                monitor.peers.local_identity().conflicts(),
+                monitor.peers.local_identity().rollback.conflicts(),
                 [(3, "3".into())].into()
             );
         });

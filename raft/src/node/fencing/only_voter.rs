@@ -19,7 +19,11 @@ pub(super) fn witness_against_only_voter(
     local_identity: &LocalIdentity,
     view: &ClusterView,
 ) -> Option<String> {
-    let witness = local_identity.recent_witnesses().into_iter().next()?;
+    let witness = local_identity
+        .rollback
+        .recent_witnesses()
+        .into_iter()
+        .next()?;
     view.is_only_voter().then_some(witness.name)
 }
 
@@ -29,11 +33,11 @@ pub(crate) async fn monitor_only_voter(
     view: ClusterView,
     state: Arc<RegistryState>,
 ) {
-    let mut witnesses = local_identity.watch_witnesses();
+    let mut witnesses = local_identity.rollback.watch_witnesses();
     loop {
         if !view.is_only_voter() {
             // This member has caught up. Those calls must not count if the cluster soon shrinks to it again.
-            local_identity.forget_unknown_ids();
+            local_identity.rollback.forget_unknown_ids();
         }
         state.set_outdated(witness_against_only_voter(&local_identity, &view).is_some());
         tokio::select! {
@@ -50,7 +54,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::peer::identity::handshake::Evidence;
+    use crate::peer::identity::rollback::Evidence;
     use crate::tests::fixtures::{FakeMetrics, empty_registry, local_identity, run, settle};
 
     fn monitor(voters: &[MemberId]) -> (FakeMetrics, Arc<LocalIdentity>, Arc<RegistryState>) {
@@ -71,7 +75,7 @@ mod tests {
             settle().await;
             assert!(!state.is_outdated());
             for _ in 0..2 {
-                me.record_witness(2, "m2", Evidence::UnknownId);
+                me.rollback.record_witness(2, "m2", Evidence::UnknownId);
                 settle().await;
                 assert!(state.is_outdated());
                 sleep(Duration::from_secs(29)).await;
@@ -87,11 +91,12 @@ mod tests {
     fn one_of_several_voters_is_not_outdated() {
         run(async {
             let (_metrics, me, state) = monitor(&[1, 2, 3]);
-            me.record_witness(2, "m2", Evidence::RecordAfterFork);
-            me.record_witness(3, "m3", Evidence::UnknownId);
+            me.rollback
+                .record_witness(2, "m2", Evidence::RecordAfterFork);
+            me.rollback.record_witness(3, "m3", Evidence::UnknownId);
             sleep(Duration::from_secs(1)).await;
             assert!(!state.is_outdated());
-            let witnesses = me.recent_witnesses().into_iter();
+            let witnesses = me.rollback.recent_witnesses().into_iter();
             assert_eq!(Vec::from_iter(witnesses.map(|it| it.id)), [2]);
         });
     }

@@ -24,7 +24,8 @@ use crate::node::fencing::quorum_confirmation::{
 };
 use crate::node::startup::OpenedMember;
 use crate::peer::identity::boot_history::PeerRecord;
-use crate::peer::identity::handshake::{FenceReason, WitnessRecords};
+use crate::peer::identity::handshake::FenceReason;
+use crate::peer::identity::rollback::WitnessRecords;
 use crate::peer::message::{LogInfo, LogInfoRequest};
 use crate::runtime::run_blocking;
 use crate::timing::CONNECT_AND_RPC_TIMEOUT;
@@ -100,7 +101,7 @@ impl OpenedMember {
                     }
                 }
             }
-            let records = me.fencing_records();
+            let records = me.rollback.fencing_records();
             if records.is_empty() {
                 // Otherwise they would count again when the boot history has dropped their boots.
                 rollback_file::remove(&data_path)?;
@@ -113,7 +114,7 @@ impl OpenedMember {
     /// Stores the records that have fenced this process, unless they are the `stored` ones.
     async fn store_rollback(&self, stored: &mut WitnessRecords) -> Result<()> {
         let me = &self.local_identity;
-        let records = me.fencing_records();
+        let records = me.rollback.fencing_records();
         let Some(own) = me.cluster_node_id().filter(|_| records != *stored) else {
             return Ok(());
         };
@@ -228,7 +229,8 @@ pub(in crate::node) async fn relearn_from(
     // The log of a history from which this member has forked must not be mixed with its own.
     evidence.retain(|_, other| {
         !other.record.is_some_and(|record| {
-            !local_identity.covers_peer_record(&record) && local_identity.has_forked(&record)
+            !local_identity.covers_peer_record(&record)
+                && local_identity.rollback.has_forked(&record)
         })
     });
     // Stop serving peers first, because the handshakes use the boot history that is about to be replaced.
@@ -282,12 +284,12 @@ async fn collect_evidence(opened: &OpenedMember) -> Option<BTreeMap<MemberId, Pe
         .collect();
     evidence.extend(collect_evidence_at(opened, &more).await);
     // A caller that this member cannot reach may know that these voters have been replaced.
-    let witnesses = opened.local_identity.recent_witnesses();
+    let witnesses = opened.local_identity.rollback.recent_witnesses();
     if !witnesses.iter().all(|it| evidence.contains_key(&it.id)) {
         return None;
     }
     // So may a peer that has fenced this member, however long it has been down since.
-    let fenced_by = opened.local_identity.fencing_records();
+    let fenced_by = opened.local_identity.rollback.fencing_records();
     if !fenced_by.keys().all(|id| evidence.contains_key(id)) {
         return None;
     }

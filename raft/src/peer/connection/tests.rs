@@ -87,7 +87,7 @@ fn a_rolled_back_process_is_fenced_unless_it_has_continued() {
     let watermark = |term, next_index| AckWatermark::new(LeaderId::new(term, 2), next_index);
     for (acknowledged, expected) in [(watermark(3, 5), true), (watermark(2, 5), false)] {
         let me = local_identity(1);
-        me.raise_watermark(acknowledged);
+        me.rollback.raise_watermark(acknowledged);
         let record = PeerRecord {
             id: 1,
             boot_id: me.identity().boot_id,
@@ -96,8 +96,8 @@ fn a_rolled_back_process_is_fenced_unless_it_has_continued() {
         };
         let from = local_identity(2).identity();
         assert_eq!(is_fenced_by(&me, from, None, Some(record)), expected);
-        assert_eq!(me.conflicts(), [(2, "2".into())].into());
-        me.raise_watermark(watermark(4, 20));
+        assert_eq!(me.rollback.conflicts(), [(2, "2".into())].into());
+        me.rollback.raise_watermark(watermark(4, 20));
         assert!(!me.covers_peer_record(&record), "it is remembered");
     }
 }

@@ -22,9 +22,7 @@ use crate::health::describe_rollback;
 use crate::peer::identity::boot_history::PeerRecord;
 use crate::peer::message::ConnectionClass;
 
-pub(crate) use admission::{
-    Evidence, FenceReason, LocalIdentity, RemoteCaller, WitnessRecord, WitnessRecords,
-};
+pub(crate) use admission::{FenceReason, LocalIdentity, RemoteCaller};
 pub use wire::MAGIC;
 pub(crate) use wire::{
     HandshakeError, receive, receive_prelude, receive_request, refuse_anonymously, send, send_bytes,

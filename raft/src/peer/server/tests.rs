@@ -497,7 +497,11 @@ async fn a_caller_that_learns_of_its_rollback_sends_nothing_but_ignores_other_cl
         me.set_cluster_node_id(ClusterNodeId { cluster, id: 1 });
         let client = fixture.client(me, Duration::ZERO);
         call(&client, CONFIRM_LEADER).await.unwrap_err();
-        let has_conflict = client.local_identity().conflicts().contains_key(&2);
+        let has_conflict = client
+            .local_identity()
+            .rollback
+            .conflicts()
+            .contains_key(&2);
         assert_eq!(has_conflict, cluster == CLUSTER);
     }
     assert_eq!(service.handled_count.load(Ordering::Relaxed), 0);

@@ -58,7 +58,7 @@ impl FetchReadIndex for ReadIndexClient {
     async fn fetch_read_index(&self) -> Option<u64> {
         let leader = self.source.voted_for()?;
         // A round counts this member as one of the voters that confirm the leader.
-        if self.peers.local_identity().abstains() {
+        if self.peers.local_identity().rollback.abstains() {
             return None;
         }
         // The request itself says that this member still has that vote.

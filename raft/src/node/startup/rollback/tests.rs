@@ -13,7 +13,8 @@ use crate::config::BootstrapMode;
 use crate::node::tests::config;
 use crate::peer::connection::{ConnectFuture, Stream};
 use crate::peer::identity::boot_history::AckWatermark;
-use crate::peer::identity::handshake::{ClusterNodeId, Evidence, LocalIdentity};
+use crate::peer::identity::handshake::{ClusterNodeId, LocalIdentity};
+use crate::peer::identity::rollback::Evidence;
 use crate::peer::message::{ClusterInfo, HelloResponse, RemoteError, Request, Response};
 use crate::peer::server::ConnectionLimiter;
 use crate::tests::fixtures::{FakeHosts, hello, local_identity, node, run, run_in_real_time};
@@ -129,6 +130,7 @@ fn evidence_is_needed_from_every_witness() {
         for (witness, is_enough) in [(2, true), (3, true), (4, false)] {
             opened
                 .local_identity
+                .rollback
                 .record_witness(witness, "any", Evidence::Record);
             let evidence = collect_evidence(&opened).await;
             assert_eq!(evidence.is_some(), is_enough, "{witness}");
@@ -151,6 +153,7 @@ fn a_member_relearns_the_records_of_its_own_history_but_not_those_of_a_fork() {
             if has_forked {
                 opened
                     .local_identity
+                    .rollback
                     .raise_watermark(AckWatermark::new(LeaderId::new(8, 2), 0));
             }
             let record = PeerRecord {

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::wire::PRELUDE_BYTES;
+use crate::peer::identity::rollback::Evidence;
 use crate::tests::fixtures::{guest_request, run};
 use crate::types::LeaderId;
 
@@ -98,10 +99,10 @@ fn a_later_leader_does_not_make_up_for_what_a_process_has_forgotten() {
         watermark: AckWatermark::new(LeaderId::new(term, 1), next_index),
         incarnation: 0,
     };
-    me.raise_watermark(record(3, 10).watermark);
+    me.rollback.raise_watermark(record(3, 10).watermark);
     assert!(me.covers_peer_record(&record(3, 10)) && !me.covers_peer_record(&record(3, 11)));
-    me.record_uncovered(&record(3, 11));
-    me.raise_watermark(record(4, 20).watermark);
+    me.rollback.record_uncovered(&record(3, 11));
+    me.rollback.raise_watermark(record(4, 20).watermark);
     assert!(me.covers_peer_record(&record(4, 20)) && !me.covers_peer_record(&record(3, 11)));
 }
 
@@ -115,7 +116,7 @@ fn a_rolled_back_process_is_refused() {
         incarnation,
     };
     let boot_id = b.identity().boot_id;
-    b.raise_incarnation(3);
+    b.rollback.raise_incarnation(3);
     let foreign = member("a", 10, 8, 1);
     let refused = Err(ConnectionRefusal::ReceiverRolledBack);
     for (client, record, expected) in [
@@ -136,20 +137,22 @@ fn a_rolled_back_process_is_refused() {
 fn a_member_abstains_until_30_seconds_after_the_last_call_of_a_witness() {
     run(async {
         let me = member("a", 10, 7, 1);
-        assert!(me.may_vote_for(None));
+        assert!(me.rollback.may_vote_for(None));
         for _ in 0..2 {
-            me.record_witness(2, "b", Evidence::Record);
+            me.rollback.record_witness(2, "b", Evidence::Record);
             // A peer whose record is from before an earlier restore does not cancel that.
-            me.record_witness(3, "c", Evidence::RecordAfterFork);
+            me.rollback
+                .record_witness(3, "c", Evidence::RecordAfterFork);
             sleep(Duration::from_secs(29)).await;
-            assert!(!me.may_vote_for(None));
+            assert!(!me.rollback.may_vote_for(None));
         }
-        me.record_witness(3, "c", Evidence::RecordAfterFork);
+        me.rollback
+            .record_witness(3, "c", Evidence::RecordAfterFork);
         sleep(Duration::from_secs(2)).await;
-        assert!(me.may_vote_for(None));
+        assert!(me.rollback.may_vote_for(None));
 
-        (0..1_000).for_each(|id| me.record_witness(id, "stranger", Evidence::Record));
-        assert!(me.recent_witnesses().len() < 100);
+        (0..1_000).for_each(|id| me.rollback.record_witness(id, "stranger", Evidence::Record));
+        assert!(me.rollback.recent_witnesses().len() < 100);
     });
 }
 

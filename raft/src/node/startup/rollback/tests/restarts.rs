@@ -7,7 +7,8 @@ use raftlookupd_storage::own_files::ROLLBACK_FILE;
 
 use super::*;
 use crate::cluster_state::identity::{Identity, IdentityFile};
-use crate::peer::identity::handshake::{HandshakeRequest, WitnessRecord};
+use crate::peer::identity::handshake::HandshakeRequest;
+use crate::peer::identity::rollback::WitnessRecord;
 use crate::peer::message::ConnectionClass;
 
 /// Outlasts every timer of a member that waits.
@@ -250,7 +251,7 @@ fn a_member_that_cannot_store_a_record_waits_warns_and_retries() {
 
         let obstacle = member.file().with_extension("tmp");
         std::fs::create_dir(&obstacle).unwrap();
-        me.fence_unless_forked(3, me.fencing_records()[&2].clone());
+        me.fence_unless_forked(3, me.rollback.fencing_records()[&2].clone());
         expect("Do not restart this member until", 1).await;
         std::fs::remove_dir(&obstacle).unwrap();
         expect("an ordinary restart is safe", 2).await;
