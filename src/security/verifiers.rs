@@ -8,7 +8,9 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+};
 
 use crate::security::pem::TrustedCas;
 use crate::security::x509::check_validity;
@@ -60,6 +62,18 @@ pub(super) enum WrongNames {
     Omit,
 }
 
+/// A self-signed certificate that is marked as a CA would be accepted if it were trusted, so the mark is not its defect.
+fn distrust_self_signed(error: Error) -> Error {
+    match &error {
+        Error::InvalidCertificate(CertificateError::Other(OtherError(cause)))
+            if matches!(cause.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+        {
+            CertificateError::UnknownIssuer.into()
+        }
+        _ => error,
+    }
+}
+
 impl ServerCertVerifier for CommandVerifier {
     fn verify_server_cert(
         &self,
@@ -85,7 +99,8 @@ impl ServerCertVerifier for CommandVerifier {
                     intermediates,
                     now,
                     algorithms,
-                )?;
+                )
+                .map_err(distrust_self_signed)?;
             }
             verify_server_name(&parsed, name).map_err(|error| match self.wrong_names {
                 WrongNames::Quote => error,

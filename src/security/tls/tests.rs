@@ -352,7 +352,7 @@ async fn a_command_trusts_a_self_signed_certificate_in_its_ca_file() {
     };
     assert_eq!(connect(MARKED_AS_CA, true).await, None);
     assert_eq!(connect(GOOD, true).await, None);
-    assert_says(connect(MARKED_AS_CA, false).await, "is marked as a CA");
+    assert_says(connect(MARKED_AS_CA, false).await, "not trusted here");
     assert_says(connect(GOOD, false).await, "not trusted here");
     assert_says(connect(EXPIRED, true).await, "has expired");
     assert_says(connect(OTHER_HOST, true).await, "is not valid for a");
