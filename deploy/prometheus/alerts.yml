@@ -91,8 +91,9 @@ groups:
           summary: "Reads or writes fail at {{ $labels.instance }}, although it has a leader"
           runbook: docs/monitoring.md#raftlookupdselfcheckfails
 
+      # A dead member breaks all its links, and has alerts of its own.
       - alert: RaftlookupdLinkBroken
-        expr: nsqlookup_peer_link_broken == 1
+        expr: nsqlookup_peer_link_broken == 1 unless on (job, namespace) up == 0
         for: 5m
         labels:
           severity: warning

@@ -619,6 +619,18 @@ tests:
               runbook: docs/monitoring.md#raftlookupdlinkbroken
 
   - interval: 30s
+    name: RaftlookupdLinkBroken is silent about a member that is down
+    input_series:
+      - series: 'nsqlookup_peer_link_broken{job="raftlookupd",instance="a:4161",peer="b"}'
+        values: '1x20'
+      - series: 'up{job="raftlookupd",instance="b:4161"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: RaftlookupdLinkBroken
+        exp_alerts: []
+
+  - interval: 30s
     name: RaftlookupdHistoryForked
     input_series:
       - series: 'nsqlookup_alarm{job="raftlookupd",instance="a:4161",type="forked"}'
