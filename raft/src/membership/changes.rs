@@ -304,12 +304,15 @@ impl MembershipCoordinator {
         let Some(moved) = node.filter(|node| node.address != address) else {
             return Ok(());
         };
-        tracing::info!(
-            name = moved.name,
-            from = moved.address,
-            to = address,
-            "a member's address has changed"
-        );
+        // A member that was restored alone has had no address yet.
+        if !moved.address.is_empty() {
+            tracing::info!(
+                name = moved.name,
+                from = moved.address,
+                to = address,
+                "a member's address has changed"
+            );
+        }
         let node = PeerNode { address, ..moved };
         self.set_node(id, node).await
     }
