@@ -28,8 +28,8 @@ const IPV6_PREFIX_MASK: u128 = !0 << 64;
 const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How many closing connections of the connecting client step 3 excuses. A worker thread that is preempted after writing a
-/// response has not marked that connection as idle yet, and a member has at most this many workers (`MAX_MEMBER_WORKERS`).
-const MAX_EXCUSED_CLOSING: usize = 8;
+/// response has not marked that connection as idle yet, so this must be at least the number of a member's workers.
+pub(crate) const MAX_EXCUSED_CLOSING: usize = 8;
 
 /// The connections of all clients. `T` is a handle that closes a connection.
 #[derive(Debug)]

@@ -18,10 +18,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::{Error, Result};
 use crate::net::accept::MAX_CONNECTIONS_PER_INTERFACE;
+use crate::net::fair_share::MAX_EXCUSED_CLOSING;
 
 /// The most threads that serve the clients of a member, whatever the number of processors. A container's limit of
 /// tasks does not grow with the machine.
 const MAX_MEMBER_WORKERS: usize = 8;
+const _: () = assert!(MAX_MEMBER_WORKERS <= MAX_EXCUSED_CLOSING);
 
 /// Besides its workers, a member has threads for Raft, its logs and its tables, and for calls that block on a slow disk.
 const OTHER_MEMBER_THREADS: usize = 22;
