@@ -652,7 +652,10 @@ mod tests {
             let gaps = BTreeMap::from([(topic.clone(), vec!["declared".into()])]);
             scheduler.change(key, |nsqd| nsqd.set_gaps(now, Some(&gaps)));
             let task = scheduler.task(5 * now, key, &topic).unwrap();
-            assert!(!task.waits_for_room && task.new_since.is_none(), "{task:?}");
+            assert!(
+                !task.waits_for_room() && task.new_since.is_none(),
+                "{task:?}"
+            );
             scheduler.finish_task(5 * now, key, &task, TaskResult::Postponed);
             // It waits for either a repair or a second look.
             assert_eq!(scheduler.names - other_names, 1);

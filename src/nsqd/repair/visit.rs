@@ -141,7 +141,7 @@ impl<E: Environment> Visitor<'_, E> {
 
     async fn repair_topic(&mut self, task: &Task) -> Result<TaskResult, NsqdError> {
         // A request for each such topic would flood the nsqd, and delay the topics whose notes take the room.
-        if task.waits_for_room {
+        if task.waits_for_room() {
             return Ok(TaskResult::NoRoom);
         }
         let environment = &self.repair.environment;

@@ -155,8 +155,8 @@ pub(crate) struct Task {
     pub(crate) has_pause_note: bool,
     /// Whether it did so to create all listed channels, and not only declared ones.
     pub(crate) paused_for_undeclared: bool,
-    /// Whether all that it needs is a pause, for whose note there is still no room.
-    pub(crate) waits_for_room: bool,
+    /// Whether it needs a pause, for whose note there is still no room.
+    pub(crate) lacks_room: bool,
     /// If a second look is due: for how long a member has been silent if it has died during the topic's repair.
     pub(crate) suspect_silence: Option<Range<Duration>>,
 }
@@ -177,6 +177,16 @@ impl Task {
     /// Whether messages may be waiting. That justifies a repair from a registry that no quorum has confirmed.
     pub(crate) fn may_have_messages(&self) -> bool {
         self.new_since.is_some() || self.has_pause_note
+    }
+
+    /// Whether nothing can be done for the topic until there is room for the note of its pause.
+    pub(crate) fn waits_for_room(&self) -> bool {
+        self.lacks_room && self.gap.is_empty()
+    }
+
+    /// Whether the topic's gap is closed first, while the rest of its repair waits for that room.
+    fn closes_only_gap(&self) -> bool {
+        self.lacks_room && !self.gap.is_empty()
     }
 
     /// Whether the topic needs anything apart from a second look.
@@ -365,7 +375,7 @@ impl Nsqd {
                 .pauses
                 .get(topic)
                 .is_some_and(|pause| !pause.is_for_gap),
-            waits_for_room: lacks_room && gap.is_none(),
+            lacks_room,
             suspect_silence: second_look
                 .filter(|look| look.due_at <= now)
                 .map(|look| look.suspect_silence(now)),
@@ -389,7 +399,7 @@ impl Nsqd {
                 // Its REGISTER stays withheld, or the whole cluster would list the nsqd unrepaired once this member loads.
                 new_topic.due_at = now + REPAIR_DELAY;
             } else if result == TaskResult::NoRoom
-                || (result == TaskResult::Postponed && task.new_since.is_none())
+                || (result == TaskResult::Postponed && task.closes_only_gap())
             {
                 // It is listed now, but a repair still saves its messages unless a consumer comes first.
                 was_new = true;
