@@ -29,7 +29,7 @@ pub(super) mod views;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -134,6 +134,18 @@ impl ClusterClient {
             warns_if_stale: true,
             clusters_compared: OnceCell::new(),
             has_default_endpoint: false,
+        })
+    }
+
+    /// Creates a client from the values of `--endpoints`, the flags for TLS, and `--token-file`.
+    pub(super) fn from_flags(
+        endpoints: &[Address],
+        tls_args: &TlsArgs,
+        token_file: Option<&Path>,
+    ) -> Result<ClusterClient, CliError> {
+        Ok(ClusterClient {
+            has_default_endpoint: matches!(endpoints, [only] if only.host_port() == LOCAL_ENDPOINT),
+            ..ClusterClient::new(endpoints.to_vec(), tls_args, Token::load(token_file)?)?
         })
     }
 
@@ -586,11 +598,7 @@ pub(super) struct ClientArgs {
 impl ClientArgs {
     /// Creates a client of these endpoints.
     pub(super) fn client(&self) -> Result<ClusterClient, CliError> {
-        let token = Token::load(self.token_file.as_deref())?;
-        Ok(ClusterClient {
-            has_default_endpoint: matches!(&self.endpoints[..], [only] if only.host_port() == LOCAL_ENDPOINT),
-            ..ClusterClient::new(self.endpoints.clone(), &self.tls_args, token)?
-        })
+        ClusterClient::from_flags(&self.endpoints, &self.tls_args, self.token_file.as_deref())
     }
 }
 

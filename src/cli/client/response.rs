@@ -146,11 +146,19 @@ fn kind_after_sending(method: &Method) -> FailureKind {
 
 /// Combines the failures of all endpoints, one on each line.
 pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
+    use FailureKind::{NoQuorum, NoSpace, Other, OwnMachineOnly, RateLimited, TooLarge};
     let mut kinds = failures.iter().map(|error| error.kind);
-    // An endpoint that has refused, or whose response was too large, has responded, whatever the others have done.
-    let responded = kinds
-        .clone()
-        .find(|kind| matches!(kind, FailureKind::OwnMachineOnly | FailureKind::TooLarge));
+    // These endpoints have responded, whatever the others have done.
+    let responded = [
+        Other,
+        RateLimited,
+        NoSpace,
+        NoQuorum,
+        OwnMachineOnly,
+        TooLarge,
+    ]
+    .into_iter()
+    .find(|kind| kinds.clone().any(|found| found == *kind));
     let first = kinds.next();
     let common_kind = first.filter(|first| kinds.all(|kind| kind == *first));
     let kind = common_kind

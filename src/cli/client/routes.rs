@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::address::Address;
-use super::{ClusterClient, ENDPOINT_CHECK_TIMEOUT, STATUS_TIMEOUT};
+use super::{ClusterClient, ENDPOINT_CHECK_TIMEOUT, RequestKind, STATUS_TIMEOUT};
 use crate::api::{
     ChangedMember, ChannelGap, ChannelGaps, Channels, ClusterHealth, ClusterStatus, Coverage,
     ErrorMessage, Explained, History, IdleNames, Lookup, Members, Names, Nodes, Nsqds, PinnedName,
@@ -229,9 +229,24 @@ impl ClusterClient {
         self.stream("/watch", &params).await
     }
 
-    pub(crate) async fn backup(&self, allows_stale: bool) -> Result<StreamingResponse> {
-        self.stream("/cluster/backup", &[consistency(allows_stale)])
-            .await
+    /// Starts to download a backup. Only a rejected token is final, because another member may have disk space or a
+    /// quorum. `explain` can add the cause to a member's other refusals.
+    pub(crate) async fn backup(
+        &self,
+        allows_stale: bool,
+        explain: impl AsyncFn(&Address, CliError) -> CliError,
+    ) -> Result<StreamingResponse> {
+        let open = async |endpoint: &Address| {
+            let url = endpoint.url("/cluster/backup", &[consistency(allows_stale)]);
+            let response = self.open_stream(&url).await?;
+            match response.content {
+                Err(error) if error.kind != FailureKind::AccessDenied => {
+                    Err(explain(endpoint, error).await)
+                }
+                _ => Ok(response),
+            }
+        };
+        self.with_failover(RequestKind::Read, open).await
     }
 
     pub(crate) async fn events(&self, filters: &[(&str, &str)]) -> Result<WithJson<History>> {

@@ -20,10 +20,10 @@ use raftlookupd_raft::storage::backup::{BackupReader, MAX_HEADER_BYTES};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
 
 use crate::cli::backup_file::{STDIO_PATH, open, storage_error};
+use crate::cli::client::ClusterClient;
 use crate::cli::client::DEFAULT_ENDPOINTS;
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{CONNECTION_HEADING, TlsArgs};
-use crate::cli::client::token::Token;
 use crate::cli::data_path::chown_to_owner;
 use crate::cli::output::{OutputFormat, format_registry_size, print_text};
 use crate::config::{InitialCluster, parse_initial_cluster, parse_member_name};
@@ -210,8 +210,9 @@ async fn take_backup(args: BackupArgs) -> Result<(), CliError> {
     let file = args.file.ok_or_else(missing)?;
     // Fail before sending a request to the cluster.
     let destination = Destination::open(&file)?;
-    let token = Token::load(args.token_file.as_deref())?;
-    let stream = source::start_download(&args.endpoints, &args.tls_args, token, args.stale).await?;
+    let client =
+        ClusterClient::from_flags(&args.endpoints, &args.tls_args, args.token_file.as_deref())?;
+    let stream = source::start_download(&client, args.stale).await?;
     match destination {
         Destination::Stdout => {
             copy_stream(stream, &mut io::stdout().lock(), "standard output").await
