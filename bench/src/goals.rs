@@ -10,13 +10,28 @@ use Bound::{AtLeast, AtMost};
 use Statistic::{Max, Median, RatioTo, RatioToFiveMembers};
 
 /// The goals of a raftlookupd cluster with three members.
-const GOALS: [(&str, Statistic, Bound); 43] = [
+const GOALS: [(&str, Statistic, Bound); 46] = [
     ("register-64 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-512 /s", RatioTo(Etcd), AtLeast(3.0)),
     ("register-1-leader p50 ms", RatioTo(Etcd), AtMost(0.5)),
     ("register-1-follower p50 ms", RatioTo(Etcd), AtMost(0.5)),
     ("lookup-8 small /s", RatioTo(Nsqlookupd), AtLeast(2.0)),
     ("lookup-8 small /s", RatioTo(Floor), AtLeast(0.65)),
+    (
+        "lookup-all-1 /processor s",
+        RatioTo(Nsqlookupd),
+        AtLeast(0.9),
+    ),
+    (
+        "lookup-all-8 /processor s",
+        RatioTo(Nsqlookupd),
+        AtLeast(1.5),
+    ),
+    (
+        "lookup-all-64 /processor s",
+        RatioTo(Nsqlookupd),
+        AtLeast(2.5),
+    ),
     (
         "register-present large /s",
         RatioTo(Nsqlookupd),

@@ -10,6 +10,7 @@ mod imitated_nsqd;
 mod missed_messages;
 mod nsqd_start;
 mod ordinary_day;
+mod ordinary_lookup;
 mod overload;
 mod registry;
 mod repairs;
@@ -73,6 +74,8 @@ pub(crate) enum Scenario<'a> {
     MissedMessages(&'a Path, Startup),
     /// A small site, with lookups at fixed rates.
     OrdinaryDay,
+    /// As many lookups of a small topic as all lookupds can serve.
+    OrdinaryLookup,
     /// A flood of requests, beside the nsqd at this path.
     Overload(&'a Path, Flood),
     /// The leader fails or leaves.
@@ -102,6 +105,7 @@ impl fmt::Display for Scenario<'_> {
                 write!(formatter, "missed messages ({startup:?})")
             }
             Scenario::OrdinaryDay => formatter.write_str("an ordinary day"),
+            Scenario::OrdinaryLookup => formatter.write_str("an ordinary lookup"),
             Scenario::Overload(_, flood) => write!(formatter, "a flood ({})", flood.workload),
             Scenario::Failover(fault) => write!(formatter, "a failover ({fault:?})"),
         }
@@ -115,7 +119,11 @@ impl<'a> Scenario<'a> {
         fleets: &[usize],
         nsqd: Option<&'a Path>,
     ) -> Vec<Self> {
-        let mut all = vec![Scenario::Registrations, Scenario::OrdinaryDay];
+        let mut all = vec![
+            Scenario::Registrations,
+            Scenario::OrdinaryDay,
+            Scenario::OrdinaryLookup,
+        ];
         all.extend(sizes.iter().copied().map(Scenario::Registry));
         for size in sizes {
             all.extend(
@@ -179,6 +187,9 @@ impl<'a> Scenario<'a> {
             (Scenario::OrdinaryDay, _) if kind.is_lookupd() => ordinary_day::WORKLOADS
                 .map(|(workload, _)| workload)
                 .to_vec(),
+            (Scenario::OrdinaryLookup, _) if kind.is_lookupd() => ordinary_lookup::WORKLOADS
+                .map(|(workload, _)| workload)
+                .to_vec(),
             (Scenario::Overload(_, flood), _) if kind.is_lookupd() => vec![flood.workload],
             (Scenario::Channels(_), TargetKind::Raftlookupd) => channels::WORKLOADS.to_vec(),
             (Scenario::Repairs(_), TargetKind::Raftlookupd) => vec![repairs::WORKLOAD],
@@ -198,6 +209,7 @@ impl<'a> Scenario<'a> {
                 | Scenario::BusyNsqd(_)
                 | Scenario::RollingRestart(_)
                 | Scenario::OrdinaryDay
+                | Scenario::OrdinaryLookup
                 | Scenario::Overload(..)
                 | Scenario::MissedMessages(..),
                 _,
@@ -229,6 +241,7 @@ impl<'a> Scenario<'a> {
                 missed_messages::run(context, program, startup).await
             }
             Scenario::OrdinaryDay => ordinary_day::run(context).await,
+            Scenario::OrdinaryLookup => ordinary_lookup::run(context).await,
             Scenario::Overload(program, flood) => overload::run(context, program, flood).await,
             Scenario::Failover(fault) => failover::run(context, fault).await,
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::workers::{LookupWorker, lookup_paths};
-use super::{ScenarioContext, site};
+use super::{LOOKUP_CONNECTIONS, ScenarioContext, site};
 use crate::error::Result;
 use crate::schedule;
 
@@ -27,7 +27,8 @@ pub(super) async fn run(context: &mut ScenarioContext<'_>) -> Result<()> {
         if !context.is_selected(workload) {
             continue;
         }
-        let workers = LookupWorker::open_at_all(&context.target, &paths).await?;
+        let workers =
+            LookupWorker::open_at_all(&context.target, LOOKUP_CONNECTIONS, &paths).await?;
         let (started, used_before) = (Instant::now(), context.target.processor_time()?);
         let stats = schedule::run(workers, rate, context.duration).await?;
         let used = context.target.processor_time()?.saturating_sub(used_before);

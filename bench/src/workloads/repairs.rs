@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::ScenarioContext;
 use super::commands::declare;
 use super::fleet::{Responses, record_responses};
 use super::imitated_nsqd::{HANGING_NSQDS, HttpServer};
 use super::workers::{LookupWorker, listed_ports, lookup_paths, topic_name};
+use super::{LOOKUP_CONNECTIONS, ScenarioContext};
 use crate::error::Result;
 use crate::targets::{Target, with_timeout};
 use crate::{load, schedule};
@@ -83,7 +83,7 @@ pub(super) async fn run_firewalled(context: &mut ScenarioContext<'_>, nsqds: usi
     let target = &context.target;
     let mut paths = lookup_paths(TOPICS, "");
     paths.push("/nodes".into());
-    let workers = LookupWorker::open_at_all(target, &paths).await?;
+    let workers = LookupWorker::open_at_all(target, LOOKUP_CONNECTIONS, &paths).await?;
     let (started, used_before) = (Instant::now(), target.processor_time()?);
     let measure = async {
         let duration = context.duration.max(MIN_LOOKUP_DURATION);

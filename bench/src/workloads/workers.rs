@@ -7,7 +7,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::LOOKUP_CONNECTIONS;
 use crate::clients::etcd::Client;
 use crate::clients::http::{Connection, fetch_once, get_request};
 use crate::clients::v1::Session;
@@ -129,9 +128,13 @@ impl LookupWorker {
     }
 
     /// Opens connections to all lookupds, in an order that sends consecutive lookups of a schedule to different ones.
-    pub(super) async fn open_at_all(target: &Target, paths: &[String]) -> Result<Vec<Self>> {
+    pub(super) async fn open_at_all(
+        target: &Target,
+        connections: usize,
+        paths: &[String],
+    ) -> Result<Vec<Self>> {
         let mut workers = Vec::new();
-        for _ in 0..LOOKUP_CONNECTIONS {
+        for _ in 0..connections {
             for member in &target.members {
                 workers.extend(LookupWorker::open(member.http, 1, paths).await?);
             }
