@@ -5,27 +5,29 @@
 //! For each producer, the names that its open sessions have registered are *wanted*, and the names that the registry
 //! holds for (producer, this member) are *recorded*. The owner's work is to make the two equal:
 //!
-//! 1. `register` in `commands` makes the name wanted, and queues it. `decide_wait` in `waiting/policy` lets the command wait.
-//! 2. When a batch has room, `propose` in `batches/propose` fills it. For each queued name, `find_change` in
-//!    `batches/reconcile` compares what is wanted with what is recorded. The difference is a claim, which is now *undecided*.
-//! 3. The caller commits the batch, and calls `committed` in `batches/applied`. The command gets `OK`.
-//! 4. This member applies the batch to its registry, and calls `applied`. The name is recorded, and nothing is left to do.
+//! 1. `register` in `commands` makes the name wanted. `decide_wait` in `waiting/policy` lets the nsqd have its `OK` at
+//!    once, and the command joins the queue in `receipts`. Its claim is now *undecided*, and HTTP requests about the topic
+//!    wait for it.
+//! 2. When a batch has room, `propose` in `batches/propose` fills it with the receipts' events, in order.
+//! 3. The caller commits the batch, and calls `committed` in `batches/applied`.
+//! 4. This member applies the batch to its registry, and calls `applied`. The name is recorded, the receipt is *settled*,
+//!    and the HTTP requests go on.
 //!
-//! UNREGISTER and a disconnect take the same path, and their difference is a release. A name that is no longer wanted when
-//! the batch is built is not proposed, and its claim is withdrawn from a batch that has to be sent again.
+//! UNREGISTER takes the same path. Everything else, such as a disconnect or the retry of a refused claim, only queues the
+//! name. `find_change` in `batches/reconcile` then compares what is wanted with what is recorded, and proposes the difference.
+//!
+//! With `--nsqd-ack=commit`, there are no receipts. Each command queues its name for that comparison, and waits for step 3.
+//! A name that is no longer wanted by then is not proposed, and its claim is withdrawn from a batch that is sent again.
 //!
 //! # If the commit is late
 //!
-//! The command gets a response anyway, and the name becomes *pending*: this member adds it to its own HTTP responses until the
+//! Whoever waits goes on anyway, and the name becomes *pending*: this member adds it to its own HTTP responses until the
 //! commit. If the session ends meanwhile, the name is *orphaned*, and is created later without an nsqd.
-//!
-//! `--nsqd-ack` chooses who waits until a name is recorded or pending: the nsqd with `commit`, and HTTP requests with
-//! `receipt`. Only commands that were answered on receipt have a queue of events.
 //!
 //! # The states of a name
 //!
 //! A name is usually in several states at once. *Deletion* means one over HTTP that this member applies, *disconnect* the
-//! end of the name's session, and *snapshot* one that replaces the registry. A healthy REGISTER passes through these states:
+//! end of the name's session, and *snapshot* one that replaces the registry. These states occur without a fault:
 //!
 //! | state | meaning | held in | PING | deletion | disconnect | snapshot |
 //! |---|---|---|---|---|---|---|
@@ -33,18 +35,18 @@
 //! | unconfirmed | no batch or barrier since its REGISTER has shown it recorded | `session` | stays | stays, and is claimed again | ends | ends |
 //! | queued, blocked | it waits to be compared with the registry; if blocked, for an undecided change | `producer/name_queue` | stays | stays | is compared as unwanted | ends |
 //! | undecided | its change is proposed or is a receipt, but is not applied here | `producer` | stays | stays | stays; a claim is left out of a retry | ends |
+//! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it, unless this member is stuck | stays | becomes pending |
+//! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but not claimed anew, and normally not served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
-//! The other states need an option, a restart or a fault:
+//! The other states need a restart, a deletion or a fault:
 //!
 //! | state | meaning | held in | PING | deletion | disconnect | snapshot |
 //! |---|---|---|---|---|---|---|
-//! | receipt | its command got `OK` before the commit | `receipts` | stays | has waited for it, unless this member is stuck | stays | becomes pending |
 //! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
-//! | leftover | it was deleted on its last nsqd, or revived by this member's late event | `leftovers` | is deleted, if 15 s have passed | stays | ends | ends |
+//! | leftover | it was deleted on its last nsqd, or revived by this member's late event | `leftovers` | is due if 15 s have passed, and is then deleted if it is idle | stays | ends, unless it is due | ends |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
-//! | withheld | it is a topic whose REGISTER waits for a repair: wanted, but not claimed anew, and normally not served | `withheld` | stays | ends, if the deletion began after the REGISTER | ends; becomes an orphan if the registry may lack it | is served until the nsqd is back |
 //!
 //! # Where things are decided
 //!
@@ -297,7 +299,7 @@ pub struct OwnerSettings {
 }
 
 impl OwnerSettings {
-    /// The default limits, with `--nsqd-ack=commit`. A member replaces that mode by its configured one.
+    /// The default settings.
     pub fn with_timeout(inactive_producer_timeout: Duration) -> Self {
         OwnerSettings {
             inactive_producer_timeout,
@@ -305,7 +307,7 @@ impl OwnerSettings {
             max_undecided_bytes_per_session: 24 << 20,
             max_undecided_bytes_total: 64 << 20,
             fast_nsqd_start: false,
-            nsqd_ack: NsqdAck::Commit,
+            nsqd_ack: NsqdAck::Receipt,
         }
     }
 }
