@@ -106,7 +106,7 @@ mod tests {
     use super::*;
     use crate::peer::frames::encode_frame;
     use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
-    use crate::peer::identity::handshake::{MIN_PROTOCOL_VERSION, Recipient};
+    use crate::peer::identity::handshake::Recipient;
     use crate::peer::message::{
         Hello, HelloResponse, JoinRequest, KeepAliveResponse, ReadIndexRequest, ReadIndexResponse,
         RemoteError, SubmitBatchRequest,
@@ -127,7 +127,7 @@ mod tests {
                 introduction(ConnectionClass::Small),
                 &small_requests(),
             ),
-            connection(MIN_PROTOCOL_VERSION, welcome(), &responses()),
+            connection(PROTOCOL_VERSION, welcome(), &responses()),
         ];
         seeds::run("peer_connection", peer_connection, &connections);
         let mark = AppliedState {

@@ -117,8 +117,7 @@ async fn wait_for_space(dir: &Path, error: &str, startup: &StartupStatus) {
     }
 }
 
-/// The key under which members compare their retention. It must differ from the flag's plain name, under which members of
-/// 0.16.1 report their default of 30 days, or the cluster would be unhealthy during a rolling upgrade.
+/// The key under which members compare their retention. Members of the previous release must use the same key.
 const RETENTION_KEY: &str = "the flag --registration-retention";
 
 /// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the

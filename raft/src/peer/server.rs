@@ -239,7 +239,7 @@ impl<S: RpcService> Server<S> {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
         remote: SocketAddr,
     ) -> io::Result<Option<(HandshakeRequest, RemoteCaller)>> {
-        let request = match handshake::receive_request(stream).await {
+        let request: HandshakeRequest = match handshake::receive(stream).await {
             Ok(received) => received,
             Err(HandshakeError::Io(error)) => return Err(error),
             Err(error) => {

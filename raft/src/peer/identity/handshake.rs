@@ -25,15 +25,11 @@ use crate::peer::message::ConnectionClass;
 pub(crate) use admission::{FenceReason, LocalIdentity, RemoteCaller};
 pub use wire::MAGIC;
 pub(crate) use wire::{
-    HandshakeError, receive, receive_prelude, receive_request, refuse_anonymously, send, send_bytes,
+    HandshakeError, receive, receive_prelude, refuse_anonymously, send, send_bytes,
 };
 
 /// Version of the handshake, the frames and the messages.
 pub(crate) const PROTOCOL_VERSION: u8 = 10;
-
-/// The oldest version in which a response is still read, because 0.16.1 sends [`ConnectionRefusal::SecretOnOneSide`] in
-/// it. Requests in this version are refused.
-pub(crate) const MIN_PROTOCOL_VERSION: u8 = 9;
 
 /// What to do about members that support no common version.
 const UPGRADE_ADVICE: &str = "Upgrade a cluster one release at a time: all members must run 0.16.1 before one of them \
@@ -75,7 +71,7 @@ pub(crate) struct PeerIdentity {
     /// The member's cluster and node id, if it has joined one. Sent as soon as the identity file is read, before the
     /// member has loaded.
     pub(crate) cluster_node_id: Option<ClusterNodeId>,
-    /// Peers show it to operators, and 0.16.1 chooses its requests by it.
+    /// Peers show it to operators.
     pub(crate) software_version: String,
 }
 

@@ -214,21 +214,8 @@ fn a_dial_back_that_the_allowlist_has_refused_does_not_blame_the_address() {
 /// The message received from these bytes, and the number of bytes read.
 async fn receive_from(bytes: &[u8]) -> (Result<HandshakeRequest, HandshakeError>, usize) {
     let mut stream = bytes;
-    let received = receive_request(&mut stream).await;
+    let received = receive(&mut stream).await;
     (received, bytes.len() - stream.len())
-}
-
-#[tokio::test]
-async fn a_refusal_in_version_9_is_read() {
-    let refusal = HandshakeResponse {
-        from: member("a", 10, 7, 1).identity(),
-        refusal: Some(ConnectionRefusal::SecretOnOneSide),
-        peer_record: None,
-    };
-    let mut sent = Vec::new();
-    send(&mut sent, 9, &refusal).await.unwrap();
-    let received: HandshakeResponse = receive(&mut &sent[..]).await.unwrap();
-    assert_eq!(received, refusal);
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
-    AUTH_MARKER, ConnectionRefusal, HandshakeRequest, HandshakeResponse, MAX_HANDSHAKE_BYTES,
-    MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, PeerIdentity, UPGRADE_ADVICE,
+    AUTH_MARKER, ConnectionRefusal, HandshakeResponse, MAX_HANDSHAKE_BYTES, PROTOCOL_VERSION,
+    PeerIdentity, UPGRADE_ADVICE,
 };
 
 /// The first bytes of the peer protocol, in both directions.
@@ -131,31 +131,16 @@ async fn skip_body(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::
     }
 }
 
-/// Receives a handshake request, which must be in the current protocol version.
-pub(crate) async fn receive_request(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> std::result::Result<HandshakeRequest, HandshakeError> {
-    receive_since(stream, PROTOCOL_VERSION).await
-}
-
-/// Receives a handshake message in any protocol version that is still read.
+/// Receives a handshake request or response. Reads no byte beyond the message.
 pub(crate) async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
-) -> std::result::Result<T, HandshakeError> {
-    receive_since(stream, MIN_PROTOCOL_VERSION).await
-}
-
-/// Reads no byte beyond the message.
-async fn receive_since<T: DeserializeOwned>(
-    stream: &mut (impl AsyncRead + Unpin),
-    min_version: u8,
 ) -> std::result::Result<T, HandshakeError> {
     let (version, length) = receive_prelude(stream).await?;
     if version == AUTH_MARKER {
         skip_body(stream, length).await?;
         return Err(HandshakeError::SecretOnOneSide);
     }
-    if !(min_version..=PROTOCOL_VERSION).contains(&version) {
+    if version != PROTOCOL_VERSION {
         return Err(HandshakeError::UnsupportedVersion(version));
     }
     let mut bytes = [0; MAX_HANDSHAKE_BYTES - PRELUDE_BYTES];
