@@ -179,7 +179,7 @@ pub enum FailureKind {
     Refused,
     /// The token is missing, invalid, or does not allow it.
     AccessDenied,
-    /// The request lacks the token in the member's data path. The command may have that of another member.
+    /// The member has no auth file, and the request lacks its token or comes from elsewhere. Another member may accept it.
     OwnMachineOnly,
     /// A response is larger than the command accepts.
     TooLarge,
