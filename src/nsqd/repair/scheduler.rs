@@ -35,8 +35,8 @@ use crate::nsqd::owner::SessionId;
 use nsqd::{Nsqd, Priority};
 pub(super) use nsqd::{PriorListing, Task, TaskResult};
 
-/// Limits the topics that wait for a repair or a second look, for one session and for all. A name takes less than
-/// 300 bytes.
+/// Limits the topics that wait for a repair, for one session and for all, and likewise those that wait for a second
+/// look. A name takes less than 300 bytes.
 const MAX_NAMES_PER_SESSION: usize = 10_000;
 const MAX_NAMES: usize = 100_000;
 
@@ -176,6 +176,8 @@ pub(super) struct Scheduler {
     max_visits: usize,
     /// The sum of [`Nsqd::names`].
     names: usize,
+    /// The number of topics that wait for a second look.
+    second_looks: usize,
     is_stopping: bool,
     random: StdRng,
 }
@@ -196,6 +198,7 @@ impl Scheduler {
             background_visits: 0,
             max_visits,
             names: 0,
+            second_looks: 0,
             is_stopping: false,
             random: StdRng::seed_from_u64(seed),
         }
@@ -539,8 +542,12 @@ impl Scheduler {
         let old_schedule = nsqd.schedule();
         let old_pauses = nsqd.pause_count();
         self.names -= nsqd.names();
+        self.second_looks -= nsqd.second_look_count();
         let result = change(nsqd);
         self.names += nsqd.names();
+        // A second look is hardly ever needed, so it takes no room from repairs, and is the first thing to go.
+        nsqd.limit_second_looks((MAX_NAMES - self.second_looks).min(MAX_NAMES_PER_SESSION));
+        self.second_looks += nsqd.second_look_count();
         self.pause_revision += u64::from(nsqd.pause_count() != old_pauses);
         set_member(&mut self.paused, key, nsqd.pause_count() > 0);
         let is_connected = nsqd.is_connected();
@@ -636,6 +643,21 @@ mod tests {
     }
 
     #[test]
+    fn second_looks_are_limited_and_take_no_room_from_repairs() {
+        let mut scheduler = Scheduler::new(1, 0);
+        fill(&mut scheduler, 1, 4150, "host");
+        for number in 0..=MAX_NAMES_PER_SESSION {
+            let (topic, unlisted) = (format!("t{number}"), Some(PriorListing::Unlisted));
+            scheduler.register(NOW, SessionId(1), &topic, None, unlisted);
+            scheduler.register(NOW, SessionId(1), &topic, Some("c"), None);
+        }
+        assert_eq!(
+            (scheduler.names, scheduler.second_looks),
+            (0, MAX_NAMES_PER_SESSION)
+        );
+    }
+
+    #[test]
     fn a_topic_without_room_for_its_note_stays_due_unless_many_names_wait() {
         for (other_names, stays_due) in [(0, true), (MAX_NAMES_WITH_FAILURES, false)] {
             let mut scheduler = Scheduler::new(1, 0);
@@ -657,8 +679,7 @@ mod tests {
                 "{task:?}"
             );
             scheduler.finish_task(5 * now, key, &task, TaskResult::Postponed);
-            // It waits for either a repair or a second look.
-            assert_eq!(scheduler.names - other_names, 1);
+            assert_eq!(scheduler.names - other_names, usize::from(stays_due));
         }
     }
 

@@ -163,6 +163,7 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(TaskResult::NoRegistry);
         };
         if listed.is_empty() && task.gap.is_empty() && !task.has_pause_note {
+            self.record_stays_empty(task);
             return Ok(TaskResult::Done);
         }
         let client = self.connect().await?;
@@ -200,8 +201,7 @@ impl<E: Environment> Visitor<'_, E> {
         let channels = self.registry_channels(task, stats, pause.is_some()).await;
         let (plan, gets_undeclared) = plan_channels(task, pause, history, uptime, stats, &channels);
         if stats.channels.is_empty() && plan.channels.is_empty() {
-            self.repair
-                .update(|scheduler, _| scheduler.record_stays_empty(self.visit.key, &task.topic));
+            self.record_stays_empty(task);
         }
         let Some(created) = self.execute(&client, task, &plan, gets_undeclared).await? else {
             return Ok(TaskResult::NoRoom);
@@ -214,6 +214,11 @@ impl<E: Environment> Visitor<'_, E> {
         } else {
             TaskResult::Postponed
         })
+    }
+
+    fn record_stays_empty(&self, task: &Task) {
+        self.repair
+            .update(|scheduler, _| scheduler.record_stays_empty(self.visit.key, &task.topic));
     }
 
     async fn registry_channels(

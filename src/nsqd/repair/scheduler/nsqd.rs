@@ -528,9 +528,19 @@ impl Nsqd {
         !self.gaps.is_empty()
     }
 
-    /// The number of topics that wait for a repair, or for a second look.
+    /// The number of topics that wait for a repair.
     pub(super) fn names(&self) -> usize {
-        self.new_topics.len() + self.second_looks.len()
+        self.new_topics.len()
+    }
+
+    pub(super) fn second_look_count(&self) -> usize {
+        self.second_looks.len()
+    }
+
+    pub(super) fn limit_second_looks(&mut self, limit: usize) {
+        while self.second_looks.len() > limit {
+            self.second_looks.pop_last();
+        }
     }
 
     pub(super) fn pause_count(&self) -> usize {
