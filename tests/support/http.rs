@@ -60,11 +60,9 @@ pub fn get_with_long_timeout(port: u16, target: &str) -> Option<Response> {
 
 /// Sends a request with a long timeout.
 pub fn request_with_long_timeout(port: u16, method: &str, target: &str) -> Option<Response> {
-    let stream = connect(port)?;
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
     let mut client = Client {
-        port,
-        stream: Some(BufReader::new(stream)),
+        timeout: WAIT_TIMEOUT,
+        ..Client::new(port)
     };
     client.exchange(method, target, "", "close")
 }
@@ -72,12 +70,17 @@ pub fn request_with_long_timeout(port: u16, method: &str, target: &str) -> Optio
 /// A client with a keep-alive connection.
 pub struct Client {
     port: u16,
+    timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
 }
 
 impl Client {
     pub fn new(port: u16) -> Client {
-        Client { port, stream: None }
+        Client {
+            port,
+            timeout: Duration::from_secs(10),
+            stream: None,
+        }
     }
 
     /// Sends a GET, on a new connection if the old one fails.
@@ -117,7 +120,7 @@ impl Client {
     ) -> Option<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => BufReader::new(connect(self.port)?),
+            None => BufReader::new(connect(self.port, self.timeout)?),
         };
         let request = format!(
             "{method} {target} HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n\
@@ -131,11 +134,10 @@ impl Client {
     }
 }
 
-fn connect(port: u16) -> Option<TcpStream> {
+fn connect(port: u16, timeout: Duration) -> Option<TcpStream> {
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_nodelay(true).ok()?;
-    let timeout = Some(Duration::from_secs(10));
-    stream.set_read_timeout(timeout).ok()?;
+    stream.set_read_timeout(Some(timeout)).ok()?;
     Some(stream)
 }
 

@@ -312,7 +312,14 @@ fn error_responses_match_the_openapi_document() {
                 let response =
                     http::request(member.http_port, &operation.method, operation.path).unwrap();
                 document.assert_documented(&operation, &response);
-                assert!([400, 401].contains(&response.status), "{response:?}");
+                // Access is checked before the parameters, and a member has no local token until it has loaded.
+                let needs_local_token = status == 503 && operation.path.starts_with("/cluster/");
+                let expected: &[u16] = if needs_local_token {
+                    &[503]
+                } else {
+                    &[400, 401]
+                };
+                assert!(expected.contains(&response.status), "{response:?}");
             }
         }
         member.kill();
