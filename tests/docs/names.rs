@@ -14,7 +14,7 @@ use crate::stories::{ALL_LINES, run_story};
 use crate::{page_paths, parse_page, read_repo_file, repo_root};
 
 /// Flags of other programs, and of the benchmark.
-const FOREIGN_FLAGS: [&str; 14] = [
+const FOREIGN_FLAGS: [&str; 15] = [
     "--admin-user",
     "--auth-http-address",
     "--broadcast-http-port",
@@ -28,6 +28,7 @@ const FOREIGN_FLAGS: [&str; 14] = [
     "--tls-required",
     "--profile",
     "--reuse-values",
+    "--set",
     "--skip-tests",
 ];
 
