@@ -61,6 +61,7 @@ pub(super) enum Command {
 impl Nsqd {
     pub(super) fn restart(&mut self) {
         self.restarts += 1;
+        self.slow_deletion = None;
         self.started_at = Some(Instant::now());
         for topic in self.topics.values_mut() {
             topic.accepted_before_restart = topic.accepted;
