@@ -100,7 +100,7 @@ fn a_transfer_that_nobody_has_won_is_repeated_only_by_the_next_request() {
 #[ignore = "run by tests/run long"]
 fn one_request_starts_one_transfer() {
     for is_removal in [false, true] {
-        for sync_time in [700, 800, 900] {
+        for sync_time in [700, 750, 775, 800, 825, 850, 900] {
             play(|world, leader, [transferee, at]| {
                 let change = if is_removal {
                     remove(leader, true)
