@@ -649,7 +649,13 @@ mod tests {
         for number in 0..=MAX_NAMES_PER_SESSION {
             let (topic, unlisted) = (format!("t{number}"), Some(PriorListing::Unlisted));
             scheduler.register(NOW, SessionId(1), &topic, None, unlisted);
-            scheduler.register(NOW, SessionId(1), &topic, Some("c"), None);
+            scheduler.register(
+                Duration::from_secs(1),
+                SessionId(1),
+                &topic,
+                Some("c"),
+                None,
+            );
         }
         assert_eq!(
             (scheduler.names, scheduler.second_looks),

@@ -23,9 +23,6 @@ const MIN_SILENCE: Duration = Duration::from_secs(5);
 /// How long before its death a member may have last responded, because followers only poll each other.
 const MAX_CONTACT_AGE: Duration = Duration::from_secs(3);
 
-/// How long after the start of a session an nsqd may still be registering the topics that it had by then.
-const GREETING_PERIOD: Duration = Duration::from_secs(10);
-
 /// How long a gap must last. An nsqd registers its channels one at a time.
 const GAP_DELAY: Duration = Duration::from_secs(2);
 
@@ -61,7 +58,6 @@ pub(super) struct Nsqd {
     pub(super) id: ProducerId,
     pub(super) target: Arc<Target>,
     is_connected: bool,
-    opened_at: Time,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     second_looks: BTreeMap<Arc<str>, SecondLook>,
     gaps: BTreeMap<Arc<str>, Gap>,
@@ -202,7 +198,6 @@ impl Nsqd {
             id: target.producer_id(),
             target: Arc::new(target),
             is_connected,
-            opened_at: now,
             new_topics: BTreeMap::new(),
             second_looks: BTreeMap::new(),
             gaps: BTreeMap::new(),
@@ -248,10 +243,9 @@ impl Nsqd {
     /// Handles the first channel of a new topic, or the end of its visit.
     fn end_new_topic(&mut self, now: Time, topic: &str) {
         // No member pauses a topic whose nsqd has fetched the channels itself. But another member's delay may have begun
-        // a little earlier, or much earlier at the start of a session, because an nsqd greets one member after the other.
+        // a little earlier.
         if let Some((topic, new_topic)) = self.new_topics.remove_entry(topic)
-            && (now + REPAIR_DELAY / 2 >= new_topic.due_at
-                || now < self.opened_at + GREETING_PERIOD)
+            && now + REPAIR_DELAY / 2 >= new_topic.due_at
             && !new_topic.stays_empty
         {
             // In whole seconds, so that the topics of a starting nsqd share a few visits.

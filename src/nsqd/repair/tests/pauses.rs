@@ -61,22 +61,18 @@ fn the_survivors_finish_a_repair_and_the_returning_member_ends_no_later_pause() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_is_greeted_during_the_repair_of_a_dying_member_finishes_it() {
-    let (world, nsqd, _) = start(0);
-    // This is what the first member does, after it has been greeted well before the others.
-    world.state().nsqds[nsqd]
-        .set_paused("orders", true)
-        .unwrap();
-    world.connect_to(nsqd, 1);
-    world.run_for(20).await;
-    world.state().nsqds[nsqd].create_channel("orders", "billing");
+async fn a_topic_that_needed_no_repair_stays_paused_although_its_session_is_new() {
+    let world = World::start(0, "orders/billing orders/shipping");
+    let nsqd = world.add_nsqd(Fault::None);
+    world.connect(nsqd);
+    world.run_for(1_000).await;
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "shipping"]);
+    world.state().nsqds[nsqd].pause_by_operator("orders");
+    world.run_for(100).await;
     world.restart_member(0, Duration::from_secs(60)).await;
     world.run_for(TAKEOVER_TIMEOUT_MS).await;
-    let topic = &world.state().nsqds[nsqd].topics["orders"];
-    assert!(
-        !topic.paused && !topic.has_missed_messages("shipping"),
-        "{topic:?}"
-    );
+    let nsqd = &world.state().nsqds[nsqd];
+    assert!(nsqd.topics["orders"].paused && nsqd.requests.is_empty());
 }
 
 #[test]
