@@ -445,6 +445,10 @@ impl EntryWriter for Arc<FakeLog> {
         Some(Vec::new())
     }
 
+    fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
+        self.state.read(|db| db.is_idle(topic, channel))
+    }
+
     async fn confirm_leadership(&self) -> bool {
         true
     }

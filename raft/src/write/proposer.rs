@@ -22,6 +22,7 @@ use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::types::Raft;
+use crate::write::member_deletions::withdraw_overtaken_deletions;
 use crate::write::requests::withdraw_expired;
 
 /// Without a quorum, openraft may never respond. Giving up is safe, because members retry their batches and the
@@ -45,6 +46,9 @@ pub(crate) trait EntryWriter: Send + Sync + 'static {
         &self,
         entry: Proposal,
     ) -> impl Future<Output = Option<Vec<Option<BatchResult>>>> + Send;
+
+    /// Whether a name is idle after all entries of the log; `false` if some are not applied yet.
+    fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool;
 
     /// Whether this member leads with a quorum, confirmed after the call.
     fn confirm_leadership(&self) -> impl Future<Output = bool> + Send;
@@ -210,7 +214,11 @@ impl Proposer {
             }
             // This is the last chance, because a request that is in the log cannot be withdrawn.
             self.drop_expired_requests(&mut next);
-            let is_committed = propose(&log, next, &self.stats).await;
+            // An entry without an outcome may still use the name.
+            let is_idle = |topic: &str, channel: Option<&str>| {
+                !must_confirm_leadership && log.is_idle(topic, channel)
+            };
+            let is_committed = propose(&log, next, is_idle, &self.stats).await;
             must_confirm_leadership = !is_committed;
         }
     }
@@ -240,8 +248,14 @@ impl Proposer {
 }
 
 /// Proposes the collected batches as one entry, and responds to the callers. Returns whether the entry was committed.
-async fn propose(log: &impl EntryWriter, next: NextEntry, stats: &ProposalStats) -> bool {
-    let (batches, waiters): (Vec<_>, Vec<_>) = next.batches.into_values().unzip();
+async fn propose(
+    log: &impl EntryWriter,
+    next: NextEntry,
+    is_idle: impl Fn(&str, Option<&str>) -> bool,
+    stats: &ProposalStats,
+) -> bool {
+    let (mut batches, waiters): (Vec<_>, Vec<_>) = next.batches.into_values().unzip();
+    withdraw_overtaken_deletions(&mut batches, is_idle);
     let (leader_events, leader_waiters): (Vec<_>, Vec<_>) = next.leader_events.into_iter().unzip();
     let entry = Proposal {
         batches,
@@ -287,6 +301,17 @@ impl EntryWriter for RaftEntryWriter {
         };
         let results = entry.batches.iter().zip(response.ok()?.data.results);
         Some(results.map(confirm).collect())
+    }
+
+    fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
+        let last_own_index = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            metrics.last_log_index.filter(|_| metrics.state.is_leader())
+        };
+        // A new leader may not have applied its predecessor's entries.
+        last_own_index.is_some_and(|index| index <= self.state.applied_index())
+            && self.state.read(|db| db.is_idle(topic, channel))
     }
 
     async fn confirm_leadership(&self) -> bool {
@@ -429,6 +454,8 @@ mod tests {
     use raftlookupd_storage::event::Refusal;
     use tokio::sync::mpsc;
 
+    use raftlookupd_storage::registry::values::Requester;
+
     use super::*;
     use crate::tests::fixtures::{create_topic, run, settle};
 
@@ -449,6 +476,10 @@ mod tests {
                 // Like openraft without a quorum.
                 Err(_) => std::future::pending().await,
             }
+        }
+
+        fn is_idle(&self, topic: &str, _: Option<&str>) -> bool {
+            topic == "idle"
         }
 
         async fn confirm_leadership(&self) -> bool {
@@ -714,6 +745,34 @@ mod tests {
             outcome.send(Some(vec![applied(&[])])).unwrap();
             let (entry, _) = fixture.entry().await;
             assert_eq!(entry.batches[0].events, [Event::Sweep]);
+        });
+    }
+
+    #[test]
+    fn a_members_deletion_needs_an_idle_name_and_the_outcome_of_the_previous_entry() {
+        run(async {
+            let mut fixture = Fixture::new();
+            for (topic, is_proposed, is_committed) in [
+                ("idle", true, true),
+                ("used", false, false),
+                ("idle", false, true),
+                ("idle", true, true),
+            ] {
+                let client = Requester::member(None);
+                let topic = topic.into();
+                let events = vec![Event::RequestedBy { client }, Event::DeleteTopic { topic }];
+                let deletion = MemberBatch {
+                    events: events.clone(),
+                    ..batch(1, 1)
+                };
+                let proposer = fixture.proposer.clone();
+                tokio::spawn(async move { proposer.submit(deletion, Duration::ZERO).await });
+                let (entry, outcome) = fixture.entry().await;
+                assert_eq!(entry.batches[0].events == events, is_proposed);
+                outcome
+                    .send(is_committed.then(|| vec![applied(&[])]))
+                    .unwrap();
+            }
         });
     }
 

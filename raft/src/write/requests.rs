@@ -248,8 +248,8 @@ pub(crate) fn withdraw_expired(batch: &mut MemberBatch, now: UnixMillis) -> usiz
         .count()
 }
 
-/// Whether a client waits for the outcome of this kind of event. The record of what an operator has already done is
-/// proposed however late it is.
+/// Whether a client waits for the outcome of this kind of event, or a member that creates or deletes a name by itself. The
+/// record of what an operator has already done is proposed however late it is.
 fn has_waiting_client(event: &Event) -> bool {
     match event {
         Event::CreateTopic { .. }

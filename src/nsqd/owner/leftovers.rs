@@ -12,8 +12,9 @@
 //! | the session ends | stays | stays |
 //! | anybody registers, creates, declares or pins it | stays | stays |
 //!
-//! A name that is due is deleted if it is idle, which includes that it is neither declared nor pinned. The events of a
-//! deletion have no condition, so whatever overtakes one is recorded again: a claim by its member, and the name by this one.
+//! A name that is due is deleted if it is idle, which includes that it is neither declared nor pinned. The leader checks
+//! that again, and withdraws the deletion otherwise. It cannot see a use that has left the name idle, such as a creation. If
+//! that overtakes the deletion, this member creates the name again.
 
 mod table;
 
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::event::Event;
+use raftlookupd_raft::storage::event::{Event, Refusal};
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{ProducerId, Requester, is_ephemeral};
 
@@ -52,8 +53,8 @@ pub(super) struct Leftovers {
 struct Deletion {
     /// The nsqd on which the channel was deleted; `None` for a revived name.
     nsqd: Option<Arc<ProducerId>>,
-    /// Whether the name has been deleted or used since the proposal, so that it must not be proposed again.
-    is_settled: bool,
+    /// Whether the name has been used since the proposal, so that it must not be proposed again.
+    is_cancelled: bool,
 }
 
 impl Leftovers {
@@ -72,7 +73,7 @@ impl Leftovers {
 
     /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Without `is_news`, it may be
     /// the late commit of the very REGISTER that has made the name a leftover.
-    pub(super) fn on_used(&mut self, name: &SharedRegistrationKey, is_news: bool) {
+    pub(super) fn cancel(&mut self, name: &SharedRegistrationKey, is_news: bool) {
         // The REGISTERs of a fleet rarely find anything here.
         if self.len() == 0 {
             return;
@@ -83,16 +84,9 @@ impl Leftovers {
                 .remove_if(&name, |state| is_news || state == State::Released);
             self.due.remove(&name);
             if let Some(deletion) = self.proposed.get_mut(&name) {
-                deletion.is_settled = true;
+                deletion.is_cancelled = true;
             }
         }
-    }
-
-    /// Handles the applied batch with the deletions. One that was withdrawn from a retry is proposed again.
-    pub(super) fn on_deletions_applied(&mut self) {
-        let proposed = std::mem::take(&mut self.proposed).into_iter();
-        self.due
-            .extend(proposed.filter(|(_, deletion)| !deletion.is_settled));
     }
 
     pub(super) fn check_invariants(&self, is_open: impl Fn(SessionId) -> bool) {
@@ -100,8 +94,8 @@ impl Leftovers {
     }
 
     fn set_due(&mut self, name: SharedRegistrationKey, nsqd: Option<Arc<ProducerId>>) {
-        let is_settled = false;
-        self.due.insert(name, Deletion { nsqd, is_settled });
+        let is_cancelled = false;
+        self.due.insert(name, Deletion { nsqd, is_cancelled });
     }
 }
 
@@ -294,34 +288,32 @@ impl Owner {
 
     /// Handles an applied event that has used a name.
     pub(super) fn on_used(&mut self, name: SharedRegistrationKey, is_news: bool) {
-        self.leftovers.on_used(&name, is_news);
+        self.leftovers.cancel(&name, is_news);
         let is_proposed = |name| self.leftovers.proposed.contains_key(&name);
         if !self.leftovers.is_deleting() || !with_topic(&name).any(is_proposed) {
             self.outage.orphans_mut().forget(&name);
         } else if is_news && is_persistent(&name) {
-            // The event has overtaken this member's deletion, which will undo it.
+            // The event has overtaken this member's deletion, which undoes it if the name is idle again.
             self.keep_lost_names([name]);
         }
     }
 
-    /// Handles any member's applied deletion. Unlike a client's, it takes nothing from the sessions.
-    pub(super) fn on_deleted_by_member(
-        &mut self,
-        name: SharedRegistrationKey,
-        holders: Vec<ProducerId>,
-    ) {
-        for holder in holders {
-            let id = self.intern_id(holder);
-            if let Some(producer) = self.producers.get_mut(&id) {
-                producer.names.start_full_scan();
-                self.enqueue(&id);
-            }
-        }
-        if let Some(deletion) = self.leftovers.proposed.get_mut(&name)
-            && !std::mem::replace(&mut deletion.is_settled, true)
+    /// Handles the applied batch whose deletions begin at this position.
+    pub(super) fn on_deletions_applied(&mut self, first: usize, refused: &[(u32, Refusal)]) {
+        // The events are in the order of the names, and each deletion follows its `RequestedBy`.
+        let positions = (first + 1..).step_by(2);
+        for ((name, deletion), position) in std::mem::take(&mut self.leftovers.proposed)
+            .into_iter()
+            .zip(positions)
         {
-            let nsqd = deletion.nsqd.clone();
-            self.effects.push(Effect::LeftoverDeleted(name, nsqd));
+            let found = refused.binary_search_by_key(&position, |(at, _)| *at as usize);
+            if found.is_err() {
+                self.effects
+                    .push(Effect::LeftoverDeleted(name, deletion.nsqd));
+            } else if !deletion.is_cancelled {
+                // A change of the leader withdraws it too. It is proposed again only if the name is still idle.
+                self.leftovers.due.insert(name, deletion);
+            }
         }
     }
 }

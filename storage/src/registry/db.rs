@@ -195,13 +195,6 @@ pub enum Notification {
         /// The producers whose claims at the member were removed with it.
         holders: Vec<ProducerId>,
     },
-    /// A member has deleted a listed topic or channel that it took for idle.
-    DeletedByMember {
-        /// The name.
-        name: SharedRegistrationKey,
-        /// The producers whose claims at the observing member had overtaken the deletion, and were removed with the name.
-        holders: Vec<ProducerId>,
-    },
     /// A channel was to be deleted over HTTP, but is not listed. The member may be serving it as pending.
     ChannelNotFound {
         /// The topic.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use raftlookupd_raft::withdraw_overtaken_deletions;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester};
@@ -59,7 +60,17 @@ impl Log {
         if self.registry.is_unrecorded_restart(&batch) {
             self.commit(leader_entry(vec![Event::away(batch.member, batch.at)]));
         }
-        self.commit(entry_of(vec![batch])).remove(0)
+        self.commit(self.as_proposed(entry_of(vec![batch])))
+            .remove(0)
+    }
+
+    /// The entry as a leader would append it now.
+    pub fn as_proposed(&self, mut entry: Arc<Proposal>) -> Arc<Proposal> {
+        let batches = &mut Arc::make_mut(&mut entry).batches;
+        withdraw_overtaken_deletions(batches, |topic, channel| {
+            self.registry.is_idle(topic, channel)
+        });
+        entry
     }
 
     pub fn is_away(&self, member: MemberId) -> bool {

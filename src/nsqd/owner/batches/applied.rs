@@ -76,9 +76,6 @@ impl Owner {
                     self.remove_overdue_name(&topic, Some(&channel));
                     self.track_revival(&(topic, Some(channel)));
                 }
-                Notification::DeletedByMember { name, holders } => {
-                    self.on_deleted_by_member(name, holders);
-                }
                 Notification::Used { name, is_news } => self.on_used(name, is_news),
                 Notification::ChannelsLost(names) => self.keep_lost_names(names),
                 Notification::Away => self.on_own_absence(db),
@@ -111,6 +108,10 @@ impl Owner {
         self.batches.progress_at = self.now.monotonic;
         let committed_at = batch.committed_at.unwrap_or(self.now.monotonic);
         self.waiting.record_commit(batch.started, committed_at, db);
+        if batch.has_deletions {
+            let first = batch.first_position + batch.changes.len() + batch.orphans.len();
+            self.on_deletions_applied(first, rejected);
+        }
         let mut rejected = positions_from(batch.first_position, rejected);
         let mut last: Option<Arc<ProducerId>> = None;
         for (position, change) in (batch.first_position..).zip(batch.changes) {
@@ -125,9 +126,6 @@ impl Owner {
         self.on_producer_changes_applied(last);
         for (id, name) in batch.unconfirmed {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
-        }
-        if batch.has_deletions {
-            self.leftovers.on_deletions_applied();
         }
         for name in batch.orphans {
             self.check_created_leftovers(&name);

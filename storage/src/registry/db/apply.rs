@@ -314,22 +314,8 @@ impl RegistrationDb {
         let Some(observer) = source.observer else {
             return;
         };
-        let (topic, channel) = match event {
-            Event::CreateTopic { topic } => (topic, None),
-            Event::CreateChannel { topic, channel } => (topic, Some(channel.as_str())),
-            Event::Claim { topic, channel, .. }
-            | Event::Declare {
-                topic,
-                channel,
-                declared: true,
-                ..
-            }
-            | Event::Pin {
-                topic,
-                channel,
-                pinned: true,
-            } => (topic, channel.as_deref()),
-            _ => return,
+        let Some((topic, channel)) = event.used_name() else {
+            return;
         };
         let is_news = match event {
             Event::Claim { producer, .. } => {

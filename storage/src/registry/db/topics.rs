@@ -47,19 +47,14 @@ fn report_deletion(
     holders: Vec<ProducerId>,
     change_set: &mut ChangeSet,
 ) {
-    source.notify(change_set, || {
-        let (topic, channel) = (topic.into(), channel.map(Into::into));
-        if source.is_by_member() {
-            let name = (topic, channel);
-            Notification::DeletedByMember { name, holders }
-        } else {
-            Notification::Deleted {
-                topic,
-                channel,
-                holders,
-            }
-        }
-    });
+    // A member deletes only idle names, so it takes nothing from the sessions.
+    if !source.is_by_member() {
+        source.notify(change_set, || Notification::Deleted {
+            topic: topic.into(),
+            channel: channel.map(Into::into),
+            holders,
+        });
+    }
 }
 
 impl RegistrationDb {
@@ -70,12 +65,9 @@ impl RegistrationDb {
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let holders = self.observed_claimants(source, name, None)?;
-        let listed = self.topics.get_key_value(name);
         // The owner is told of a request even if the topic is not listed, because it may serve the topic as pending.
-        if listed.is_some() || !source.is_by_member() {
-            report_deletion(source, name, None, holders, change_set);
-        }
-        if let Some((name, _)) = listed {
+        report_deletion(source, name, None, holders, change_set);
+        if let Some((name, _)) = self.topics.get_key_value(name) {
             let name = name.clone();
             self.remove_topic(&name, change_set)?;
         }
