@@ -87,6 +87,12 @@ pub(crate) enum NsqdError {
     /// With a description of that nsqd.
     #[error("another nsqd responds at that address")]
     OtherNsqd(String),
+    /// Everything but the host name matches. Both names are escaped and shortened.
+    #[error(
+        "the nsqd that responds there has the host name {found}, but has registered as {registered}; \
+         if its machine was renamed, restart the nsqd"
+    )]
+    OtherHostname { registered: String, found: String },
     #[error("it does not have the topic or channel")]
     NotFound,
     /// The request was not sent. Users know an nsqd by its TCP port, which may well be open, so the text has this port.
@@ -224,22 +230,26 @@ impl NsqdClient {
         if let Ok(announced @ 1..) = self.get(BROADCAST_TCP_PORT_PATH).await {
             info.tcp_port = announced;
         }
+        let announced = join_host_port(&info.broadcast_address, info.tcp_port);
+        if announced != nsqd.address() || info.version != nsqd.version {
+            let (version, announced) = (quotable(&info.version), quotable(&announced));
+            return Err(NsqdError::OtherNsqd(format!(
+                "another nsqd {version}, which announces {announced}"
+            )));
+        }
         // Two sites can announce the same names behind one gateway, and every machine has the loopback addresses. At other
         // addresses, the host name is not compared, because it changes if a running nsqd's machine is renamed.
         let may_be_other_machine =
             (kind == AddressKind::Source || is_loopback(self.address.ip())) && !self.is_local(nsqd);
-        let is_other_machine = may_be_other_machine
-            && info
-                .hostname
-                .is_some_and(|hostname| hostname != nsqd.hostname);
-        let announced = join_host_port(&info.broadcast_address, info.tcp_port);
-        if announced == nsqd.address() && info.version == nsqd.version && !is_other_machine {
-            return Ok(());
+        match info.hostname {
+            Some(found) if may_be_other_machine && found != nsqd.hostname => {
+                Err(NsqdError::OtherHostname {
+                    registered: quotable(&nsqd.hostname),
+                    found: quotable(&found),
+                })
+            }
+            _ => Ok(()),
         }
-        let (version, announced) = (quotable(&info.version), quotable(&announced));
-        Err(NsqdError::OtherNsqd(format!(
-            "another nsqd {version}, which announces {announced}"
-        )))
     }
 
     /// Whether the nsqd runs on this machine. A container's port can be published on loopback, but its own connections
@@ -770,6 +780,10 @@ mod tests {
             let info = serde_json::from_str(INFO).unwrap();
             let result = client.verify(info, kind, &nsqd).await;
             assert_eq!(result.is_ok(), is_accepted, "{kind:?} {address} {hostname}");
+            if let Err(error) = result.map_err(|error| error.to_string()) {
+                let parts = ["host name h1", "as h2", "restart the nsqd"];
+                assert!(parts.iter().all(|part| error.contains(part)), "{error}");
+            }
         }
     }
 

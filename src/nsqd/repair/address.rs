@@ -72,11 +72,12 @@ impl NsqdConnector {
         };
         let source_error = match choose_route(&facts, is_this_machine) {
             Route::Broadcast(ips) => return self.connect_to_broadcast_address(&ips, nsqd).await,
-            Route::Source => match self
-                .connect_to_any(&[source], AddressKind::Source, nsqd)
-                .await
-            {
+            Route::Source => match self.connect_to_source(source, nsqd).await {
                 Ok(client) => return Ok(client),
+                // The address works, so advice about other addresses would mislead.
+                Err(error @ NsqdError::OtherHostname { .. }) => {
+                    return Err(format!("at {source}, from which it connects: {error}").into());
+                }
                 Err(error) => error,
             },
             Route::Refused => NsqdError::Other(format!(
@@ -103,6 +104,25 @@ impl NsqdConnector {
         connected.map_err(|error| {
             format!("at {source}, from which it connects: {source_error}; {error}").into()
         })
+    }
+
+    async fn connect_to_source(
+        &self,
+        source: IpAddr,
+        nsqd: &Producer,
+    ) -> Result<NsqdClient, NsqdError> {
+        let addresses = [source];
+        let connect = |kind| self.connect_to_any(&addresses, kind, nsqd);
+        let connected = connect(AddressKind::Source).await;
+        // The name is resolved only now, because a slow resolver must not delay the usual visit.
+        if matches!(connected, Err(NsqdError::OtherHostname { .. }))
+            && let Ok(resolved) = self.resolve(nsqd).await
+            && resolved.iter().any(|ip| ip.to_canonical() == source)
+        {
+            // Consumers reach that same nsqd, so its machine has merely been renamed.
+            return connect(AddressKind::Broadcast).await;
+        }
+        connected
     }
 
     fn why_not_broadcast_address(&self, resolve_error: Option<ResolveError>) -> String {
@@ -205,6 +225,9 @@ mod tests {
     use raftlookupd_test_kit::skip::skip;
 
     use super::*;
+    use crate::metrics::Metrics;
+    use crate::nsqd::owner::OwnerSettings;
+    use crate::security::tls::cli_client_config;
 
     /// A machine with two addresses in each subnet, on which sockets may bind any address.
     const NETWORK: &str = "
@@ -217,25 +240,10 @@ mod tests {
         for family in ipv4 ipv6; do echo 1 >/proc/sys/net/$family/ip_nonlocal_bind; done
         IN_NAMESPACE=1 exec \"$0\" \"$@\"";
 
-    /// The test runs itself again in a network namespace.
-    #[test]
-    #[ignore = "needs root, and runs in the second tier"]
-    fn secondary_addresses_are_this_machine_but_their_neighbours_are_not() {
+    /// Runs the test of this name again in a network namespace. Returns `true` in that run.
+    fn is_in_namespace(test: &str) -> bool {
         if std::env::var_os("IN_NAMESPACE").is_some() {
-            for own in [
-                "127.0.1.1",
-                "10.9.0.1",
-                "10.9.0.101",
-                "::ffff:10.9.0.101",
-                "fd00::1",
-                "fd00::101",
-            ] {
-                assert!(is_this_machine(own.parse().unwrap()), "{own}");
-            }
-            for other in ["10.9.0.2", "10.9.0.255", "0.0.0.0", "fd00::2"] {
-                assert!(!is_this_machine(other.parse().unwrap()), "{other}");
-            }
-            return;
+            return true;
         }
         let in_namespace = || {
             let mut command = Command::new("unshare");
@@ -247,14 +255,68 @@ mod tests {
             .output()
             .is_ok_and(|output| output.status.success())
         {
-            return skip("run as root, with iproute2");
+            skip("run as root, with iproute2");
+            return false;
         }
         let output = in_namespace()
             .arg(std::env::current_exe().unwrap())
-            .args(["--ignored", "secondary_addresses_are_this_machine"])
+            .args(["--ignored", test])
             .output()
             .unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(stdout.contains(" 1 passed"), "{stdout}");
+        false
+    }
+
+    #[test]
+    #[ignore = "needs root, and runs in the second tier"]
+    fn secondary_addresses_are_this_machine_but_their_neighbours_are_not() {
+        if !is_in_namespace("secondary_addresses_are_this_machine") {
+            return;
+        }
+        for own in [
+            "127.0.1.1",
+            "10.9.0.1",
+            "10.9.0.101",
+            "::ffff:10.9.0.101",
+            "fd00::1",
+            "fd00::101",
+        ] {
+            assert!(is_this_machine(own.parse().unwrap()), "{own}");
+        }
+        for other in ["10.9.0.2", "10.9.0.255", "0.0.0.0", "fd00::2"] {
+            assert!(!is_this_machine(other.parse().unwrap()), "{other}");
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root, and runs in the second tier"]
+    async fn a_renamed_machine_is_reached_only_if_its_nsqd_announces_the_source_address() {
+        if !is_in_namespace("a_renamed_machine_is_reached") {
+            return;
+        }
+        let settings = OwnerSettings::with_timeout(Duration::from_secs(60));
+        let owner = OwnerHandle::new(settings, watch::channel(None).1, Arc::new(Metrics::new()));
+        let tls = watch::channel(cli_client_config(None, None).unwrap()).1;
+        let connector = NsqdConnector::new(owner, tls, None);
+        for (announced, is_reached) in [("10.9.0.1", true), ("10.9.0.101", false)] {
+            let listener = tokio::net::TcpListener::bind("10.9.0.1:0").await.unwrap();
+            let nsqd = Producer {
+                remote_address: "10.9.0.1:1".into(),
+                hostname: "old".into(),
+                broadcast_address: announced.into(),
+                http_port: listener.local_addr().unwrap().port().into(),
+                ..Producer::default()
+            };
+            let info = serde_json::json!({
+                "version": "", "broadcast_address": announced, "hostname": "new", "tcp_port": 0
+            });
+            let router = axum::Router::new().fallback(info.to_string());
+            tokio::spawn(axum::serve(listener, router).into_future());
+            let destination = None;
+            let error = connector.connect(&Target { nsqd, destination }).await.err();
+            assert_eq!(error.is_none(), is_reached, "{error:?}");
+            assert!(error.is_none_or(|error| error.to_string().ends_with("restart the nsqd")));
+        }
     }
 }
