@@ -471,7 +471,17 @@ impl TopicRequests for NsqdClient {
         } else {
             "/topic/unpause"
         };
-        self.post(path, topic, None, self.pause_timeout).await
+        let result = self.post(path, topic, None, self.pause_timeout).await;
+        // Versions after 1.3.0 respond with 500 if they cannot store the change, although they have made it.
+        if matches!(result, Err(NsqdError::Refused { status: 500, .. }))
+            && let Ok(stats) = self
+                .fetch_stats(Some(topic), false, MAX_RESPONSE_BYTES)
+                .await
+            && stats.topic(topic).is_some_and(|it| it.paused == is_paused)
+        {
+            return Ok(());
+        }
+        result
     }
 }
 
@@ -669,16 +679,36 @@ mod tests {
             (500, "", Err(())),
             (503, "", Err(())),
         ] {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
             let response = (hyper::StatusCode::from_u16(status).unwrap(), body);
-            tokio::spawn(
-                axum::serve(listener, axum::Router::new().fallback(response)).into_future(),
-            );
-            let tls = crate::security::tls::cli_client_config(None, None).unwrap();
-            let client = NsqdClient::new(address, format!("http://{address}"), &tls);
+            let client = client_of(axum::Router::new().fallback(response)).await;
             assert_eq!(client.uptime("orders", 16).await.map_err(drop), expected);
         }
+    }
+
+    #[tokio::test]
+    async fn after_status_500_the_statistics_tell_whether_a_topic_is_paused() {
+        let stats = r#"{"topics":[{"topic_name":"orders","depth":0,"paused":true,"channels":[]}]}"#;
+        for (status, topic, is_paused, has_worked) in [
+            (500, "orders", true, true),
+            (500, "orders", false, false),
+            (500, "mails", true, false),
+            (403, "orders", true, false),
+        ] {
+            let status = hyper::StatusCode::from_u16(status).unwrap();
+            let router = axum::Router::new()
+                .route("/stats", axum::routing::get(stats))
+                .fallback((status, r#"{"message":"INTERNAL_ERROR"}"#));
+            let result = client_of(router).await.set_paused(topic, is_paused).await;
+            assert_eq!(result.is_ok(), has_worked, "{status} {topic} {is_paused}");
+        }
+    }
+
+    async fn client_of(router: axum::Router) -> NsqdClient {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(axum::serve(listener, router).into_future());
+        let tls = crate::security::tls::cli_client_config(None, None).unwrap();
+        NsqdClient::new(address, format!("http://{address}"), &tls)
     }
 
     const INFO: &str =
