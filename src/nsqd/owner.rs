@@ -63,6 +63,7 @@
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
 //! | What does an applied deletion do? | `on_deleted` in `batches/applied` |
 //! | When does this member delete a name by itself? | the table in `leftovers` |
+//! | When do the channels of an ephemeral topic outlive it? | the table in `ephemeral_topics` |
 //! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
 //!
 //! # Rules
@@ -104,6 +105,7 @@
 
 mod batches;
 mod commands;
+mod ephemeral_topics;
 mod grace_period;
 mod inherited;
 mod invariants;
@@ -128,6 +130,7 @@ use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 
 use crate::config::NsqdAck;
 use batches::Batches;
+use ephemeral_topics::LackedTopics;
 use inherited::InheritedAttachments;
 use leftovers::Leftovers;
 use outage::OutageState;
@@ -164,6 +167,7 @@ pub struct Owner {
     reads_wait_until: MonotonicTime,
     outage: OutageState,
     leftovers: Leftovers,
+    lacked_topics: LackedTopics,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
     effects: Vec<Effect>,
@@ -204,6 +208,7 @@ impl Owner {
             reads_wait_until: Duration::ZERO,
             outage: OutageState::default(),
             leftovers: Leftovers::default(),
+            lacked_topics: LackedTopics::default(),
             check_cursor: None,
             effects: Vec::new(),
             discarded: Vec::new(),

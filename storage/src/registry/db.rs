@@ -210,8 +210,15 @@ pub enum Notification {
         /// late commit of a REGISTER that the member has seen long ago.
         is_news: bool,
     },
-    /// An ephemeral topic has ended because its last nsqd has gone, and has taken these durable channels with it.
-    ChannelsLost(Vec<SharedRegistrationKey>),
+    /// An ephemeral topic has ended, and has taken durable channels with it.
+    ChannelsLost {
+        /// The topic.
+        topic: Arc<str>,
+        /// The channels.
+        channels: Vec<Arc<str>>,
+        /// The last nsqd, if a member has released the topic for it; `None` if that nsqd has merely gone.
+        released_by: Option<ProducerId>,
+    },
     /// The leader has recorded the member as away.
     Away,
     /// An event of another member removed a claim, or the attachment, of a producer at this member.

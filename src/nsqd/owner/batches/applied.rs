@@ -77,7 +77,11 @@ impl Owner {
                     self.track_revival(&(topic, Some(channel)));
                 }
                 Notification::Used { name, is_news } => self.on_used(name, is_news),
-                Notification::ChannelsLost(names) => self.keep_lost_names(names),
+                Notification::ChannelsLost {
+                    topic,
+                    channels,
+                    released_by,
+                } => self.on_channels_lost(topic, channels, released_by),
                 Notification::Away => self.on_own_absence(db),
                 Notification::Revoked { producer, name, at } => {
                     self.on_removed_remotely(producer, name, at, db);

@@ -176,6 +176,7 @@ impl Owner {
             already_recorded: &mut builder.already_recorded,
             need_barrier: &mut builder.need_barrier,
             unconfirmed: &mut builder.names_to_confirm,
+            lacked_topics: &mut self.lacked_topics,
             audit: &mut self.batches.audit,
         };
         let mut has_more = true;

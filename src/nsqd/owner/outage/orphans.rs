@@ -2,7 +2,7 @@
 //!
 //! nsqlookupd keeps a name that is not ephemeral until it is deleted, so that the next nsqd that opens the topic gets
 //! the channel. A pending name therefore outlives its session, as an *orphan*. So does a durable channel whose ephemeral
-//! topic has ended only because its last nsqd has gone.
+//! topic has ended without an UNREGISTER.
 //!
 //! | what happens | the orphan |
 //! |---|---|

@@ -90,6 +90,7 @@ impl RegistrationDb {
         let name = name.clone();
         match channel {
             None if is_ephemeral(topic) && found.claims.is_empty() => {
+                found.report_lost_channels(&name, Some(producer), change_set);
                 self.remove_topic(&name, change_set)?;
             }
             Some(channel)
@@ -170,8 +171,12 @@ impl RegistrationDb {
         }
         // Other topics outlive their claims, so that a new nsqd can still learn their channels.
         let has_ended = empty && is_ephemeral(name);
-        if has_ended && is_leaving {
-            topic_mut(&mut self.topics, name)?.report_lost_channels(name, producer, change_set);
+        if has_ended {
+            // Another member may have recorded the nsqd's release of the topic.
+            let topic = expect_found(self.topics.get(name), name, "topic")?;
+            let is_released = !is_leaving || topic.released.contains_key(&(producer, None));
+            let nsqd = &expect_entry(&self.producers, &producer, "producer")?.row.id;
+            topic.report_lost_channels(name, is_released.then_some(nsqd), change_set);
         }
         self.prune_topic_releases(name, producer, change_set)?;
         if has_ended {
@@ -232,23 +237,23 @@ impl Topic {
         change_set.mark_topic_dirty(name, false);
     }
 
-    /// Reports the durable channels of an ephemeral topic whose last nsqd is gone. Members of earlier versions must get the
+    /// Reports the durable channels of an ephemeral topic that is about to end. Members of earlier versions must get the
     /// same registry, so the channels cannot simply stay.
     fn report_lost_channels(
         &self,
         name: &Arc<str>,
-        last_producer: ProducerNumber,
+        released_by: Option<&ProducerId>,
         change_set: &mut ChangeSet,
     ) {
-        // Another member has recorded the nsqd's UNREGISTER of the topic, which removes everything.
-        if self.released.contains_key(&(last_producer, None)) {
-            return;
-        }
         let channels = self.channels.names().take(MAX_LOST_CHANNELS);
         let durable = channels.filter(|channel| !is_ephemeral(channel));
-        let lost = Vec::from_iter(durable.map(|channel| (name.clone(), Some(channel.clone()))));
-        if !lost.is_empty() {
-            change_set.notify(Notification::ChannelsLost(lost));
+        let channels = Vec::from_iter(durable.cloned());
+        if !channels.is_empty() {
+            change_set.notify(Notification::ChannelsLost {
+                topic: name.clone(),
+                channels,
+                released_by: released_by.cloned(),
+            });
         }
     }
 

@@ -154,6 +154,22 @@ impl RegistrationDb {
             .map(|producer| &producer.row.id)
     }
 
+    /// Whether any attachment of a producer claims a topic, also one whose claim is being removed step by step.
+    pub fn has_any_claim(&self, producer: &ProducerId, topic: &str) -> bool {
+        let Some((number, topic)) = self
+            .producers_by_id
+            .get(producer)
+            .zip(self.topics.get(topic))
+        else {
+            return false;
+        };
+        let mut holders = topic
+            .claims
+            .keys()
+            .filter_map(|held| self.attachments.get(held));
+        holders.any(|attachment| attachment.row.producer == *number)
+    }
+
     /// Whether an UNREGISTER at a member has an effect although the name is not recorded there: an
     /// absent attachment claims it, or it is an ephemeral name without claims.
     pub fn release_has_effect(
