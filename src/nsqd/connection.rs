@@ -324,7 +324,11 @@ impl Connection {
         match (action, session) {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
-                Some(QueuedResponse::Verdict(timer, owner.ping(session)))
+                let outcome = owner.ping(session);
+                if let Some(repair) = &self.state.repair {
+                    repair.ping(session);
+                }
+                Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
             (Action::Attach(producer, info), _) => {

@@ -7,6 +7,7 @@
 //! channels that an nsqd lacks although it has their topic.
 //!
 //! - `rules` decides whether a REGISTER is withheld, and which channels a topic gets. The owner holds what is withheld.
+//! - `retirement` decides whether a channel that an nsqd has unregistered was retired, so that the owner deletes it. PURE.
 //! - `scheduler` decides when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
 //! - `registry` finds the channels of a topic, and the gaps.
@@ -30,6 +31,7 @@ mod environment;
 pub(crate) mod live;
 pub(crate) mod pause_file;
 mod registry;
+mod retirement;
 mod rules;
 mod scheduler;
 mod slow_pauses;
@@ -170,6 +172,14 @@ impl<E: Environment> ChannelRepair<E> {
     /// Handles UNREGISTER, before the owner does.
     pub(crate) fn unregister(&self, session: SessionId, topic: &str, channel: Option<&str>) {
         self.update(|scheduler, now| scheduler.unregister(now, session, topic, channel));
+    }
+
+    /// Handles PING, after the owner has.
+    pub(crate) fn ping(&self, session: SessionId) {
+        let channels = self.environment.take_channels_to_check(session);
+        if !channels.is_empty() {
+            self.update(|scheduler, now| scheduler.check_retirements(now, session, channels));
+        }
     }
 
     /// Handles the end of a session, before the owner does.

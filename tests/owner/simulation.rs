@@ -20,7 +20,8 @@
 //! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim, and no other name goes that nobody has deleted ([`losses`]).
-//! - A member deletes a name only if it was deleted on its last nsqd, or revived after a deletion ([`leftovers`]).
+//! - A member deletes a name only if it was deleted on its last nsqd, or revived after a deletion ([`leftovers`]), and
+//!   never one that is pinned or declared ([`pins`]).
 //! - After each step, the owner's own invariants hold.
 //! - All registries are equal at the same log index.
 //! - At the end, each nsqd is listed for exactly the names of its open sessions, nothing is
@@ -41,6 +42,7 @@ mod node;
 mod nsqd;
 mod oracle;
 mod pending;
+mod pins;
 mod receipts;
 mod replication;
 mod revision;
@@ -56,7 +58,7 @@ use std::time::Instant;
 
 use actions::{
     Conditions, TimedAction, generate_actions, generate_deletions_on_nsqds,
-    generate_racing_deletions,
+    generate_raced_retirements, generate_racing_deletions,
 };
 use raftlookupd::config::NsqdAck;
 use raftlookupd_test_kit::sample;
@@ -165,6 +167,16 @@ fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
         let mut world = world::run(conditions, generate_deletions_on_nsqds(seed), false);
         world.check_no_leftovers();
         if let Some(Violation { kind, text }) = world.violation {
+            panic!("seed {seed}: {kind}: {text}");
+        }
+    }
+}
+
+#[test]
+fn a_use_outlasts_the_deletion_that_it_races_sampled() {
+    for seed in 0..sample::count(5, 40) {
+        let actions = generate_raced_retirements(seed);
+        if let Some(Violation { kind, text }) = failure_of(Conditions::from_seed(seed), &actions) {
             panic!("seed {seed}: {kind}: {text}");
         }
     }

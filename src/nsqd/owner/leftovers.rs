@@ -7,7 +7,9 @@
 //! | what happens | a channel that a session has unregistered | a revived name |
 //! |---|---|---|
 //! | the release is applied | goes on waiting if no other nsqd has it, and otherwise stays | is due if it is idle |
-//! | the session sends a PING, at least 15 s later | is due | is due |
+//! | the session sends a PING, at least 15 s later | waits for the nsqd's statistics | is due |
+//! | the statistics show that it was retired (`repair::retirement`) | is due | |
+//! | they do not, or nobody can read them | stays | |
 //! | the session unregisters the topic | stays | goes on waiting |
 //! | the session ends | stays | stays |
 //! | anybody registers, creates, declares or pins it | stays | stays |
@@ -31,9 +33,14 @@ use super::session::name_bytes;
 use super::{Effect, Owner, SessionId};
 use table::{State, WaitingNames};
 
-/// nsqd also unregisters channels right before their topic, and turns its queued REGISTERs into UNREGISTERs when it exits.
-/// A PING this much later rules out both.
+/// A script that retires an nsqd may delete the channels some seconds before it deletes their topic, or stops the nsqd.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
+
+/// How long a channel waits for the statistics. It is forgotten at the next PING after that.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Keeps the locks from being held for more than about a millisecond. Further names wait for the next PING.
+const MAX_LEFTOVERS_PER_PING: usize = 1_024;
 
 /// A leftover takes less than 500 bytes. Beyond the limit, names stay in the registry.
 const MAX_LEFTOVERS: usize = 100_000;
@@ -43,6 +50,8 @@ const MAX_DELETIONS_PER_BATCH: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     waiting: WaitingNames,
+    /// For each session, the channels whose check its last PING has begun, until the repair takes them.
+    to_check: BTreeMap<SessionId, Vec<SharedRegistrationKey>>,
     /// The names for the next batches.
     due: BTreeMap<SharedRegistrationKey, Deletion>,
     /// The names in the one batch in flight that has deletions.
@@ -68,7 +77,9 @@ impl Leftovers {
     }
 
     pub(super) fn on_session_ended(&mut self, session: SessionId) {
-        self.waiting.take_of_session(session, Duration::MAX);
+        self.waiting
+            .take_of_session(session, Duration::MAX, usize::MAX);
+        self.to_check.remove(&session);
     }
 
     /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Without `is_news`, it may be
@@ -80,8 +91,9 @@ impl Leftovers {
         }
         for name in with_topic(name) {
             // A use that follows the release in the log is news in any case.
-            self.waiting
-                .remove_if(&name, |state| is_news || state == State::Released);
+            self.waiting.remove_if(&name, |state| {
+                is_news || matches!(state, State::Released | State::Checking)
+            });
             self.due.remove(&name);
             if let Some(deletion) = self.proposed.get_mut(&name) {
                 deletion.is_cancelled = true;
@@ -158,9 +170,12 @@ impl Owner {
         if self.leftovers.len() >= MAX_LEFTOVERS {
             return self.effects.push(Effect::TooManyLeftovers);
         }
-        self.leftovers
-            .waiting
-            .insert(session, name, state, self.now.monotonic);
+        let delay = match state {
+            State::Checking => CHECK_TIMEOUT,
+            State::Unregistered | State::Released | State::Revived => CONFIRMATION_DELAY,
+        };
+        let until = self.now.monotonic + delay;
+        self.leftovers.waiting.insert(session, name, state, until);
     }
 }
 
@@ -203,7 +218,7 @@ impl Owner {
                         waiting.remove(Some(session), &name);
                         self.leftovers.set_due(name, None);
                     }
-                    (State::Revived | State::Released, _) => {}
+                    (State::Revived | State::Released | State::Checking, _) => {}
                 }
             }
         }
@@ -218,22 +233,44 @@ impl Owner {
         }
     }
 
-    /// Handles a PING, which shows that the nsqd has kept running without the names.
-    pub(super) fn confirm_leftovers(&mut self, session: SessionId, id: &Arc<ProducerId>) {
-        let Some(until) = self.now.monotonic.checked_sub(CONFIRMATION_DELAY) else {
-            return;
-        };
-        for (name, state) in self.leftovers.waiting.take_of_session(session, until) {
+    /// Handles a PING. It does not show that a channel is gone, because an exiting nsqd goes on sending PINGs.
+    pub(super) fn advance_leftovers(&mut self, session: SessionId) {
+        let (now, waiting) = (self.now.monotonic, &mut self.leftovers.waiting);
+        let mut to_check = Vec::new();
+        for (name, state) in waiting.take_of_session(session, now, MAX_LEFTOVERS_PER_PING) {
             match state {
-                State::Released => self.leftovers.set_due(name, Some(id.clone())),
+                State::Released => {
+                    to_check.push(name.clone());
+                    self.add_leftover(Some(session), name, State::Checking);
+                }
                 State::Revived => self.leftovers.set_due(name, None),
                 // Without its release, it is still unknown whether another nsqd has the channel. The release may be
                 // waiting for a quorum.
                 State::Unregistered if self.is_busy() => {
                     self.add_leftover(Some(session), name, state);
                 }
-                State::Unregistered => {}
+                State::Unregistered | State::Checking => {}
             }
+        }
+        if !to_check.is_empty() {
+            self.leftovers.to_check.insert(session, to_check);
+        }
+    }
+
+    /// Takes the channels for which a session's last PING has requested the nsqd's statistics.
+    pub fn take_channels_to_check(&mut self, session: SessionId) -> Vec<SharedRegistrationKey> {
+        self.leftovers.to_check.remove(&session).unwrap_or_default()
+    }
+
+    /// Handles statistics which show that a channel was retired on a session's nsqd.
+    pub fn retire_channel(&mut self, session: SessionId, name: SharedRegistrationKey) {
+        let waiting = &mut self.leftovers.waiting;
+        // Otherwise, something has happened to the channel since the PING.
+        if waiting.state(Some(session), &name) == Some(State::Checking)
+            && let Some(open) = self.sessions.get(&session)
+        {
+            waiting.remove(Some(session), &name);
+            self.leftovers.set_due(name, Some(open.producer.clone()));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 
 use super::scheduler::{PauseNote, Target};
@@ -40,6 +40,12 @@ pub(crate) trait Environment: Send + Sync + 'static {
 
     /// See [`Owner::stop_withholding`].
     fn stop_withholding(&self, session: SessionId, topic: &str);
+
+    /// See [`Owner::take_channels_to_check`].
+    fn take_channels_to_check(&self, session: SessionId) -> Vec<SharedRegistrationKey>;
+
+    /// See [`Owner::retire_channel`].
+    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey);
 
     /// Waits until this member's registry includes everything that was committed before the call. Returns `false` if no
     /// quorum has confirmed that in time.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 use raftlookupd_raft::{Networks, NodeHandle};
 use rustls::ClientConfig;
@@ -111,6 +111,14 @@ impl Environment for LiveEnvironment {
 
     fn stop_withholding(&self, session: SessionId, topic: &str) {
         self.owner.stop_withholding(session, topic);
+    }
+
+    fn take_channels_to_check(&self, session: SessionId) -> Vec<SharedRegistrationKey> {
+        self.owner.take_channels_to_check(session)
+    }
+
+    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey) {
+        self.owner.retire_channel(session, name);
     }
 
     async fn confirm_registry(&self, timeout: Duration) -> bool {

@@ -6,6 +6,7 @@
 //! | then registers a channel, which nsqd normally does within milliseconds, unregisters the topic, or ends | visits nothing |
 //! | has had a topic that any member may have repaired | has it looked at again after ten seconds, in case that member has died during its pause |
 //! | has a gap for two seconds | has the gap closed. If the nsqd has the channel already, it is not asked again |
+//! | has unregistered a channel that no other nsqd had, and sends a later PING | has the topic's statistics read |
 //! | belongs to an nsqd whose visit has failed | retries with a growing delay |
 //! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
 //!
@@ -21,6 +22,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 use rand::SeedableRng;
@@ -28,6 +30,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
+use super::retirement::RetirementCheck;
 use crate::api::Producer;
 use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
@@ -268,6 +271,24 @@ impl Scheduler {
         });
     }
 
+    /// Handles a PING after which these channels wait for the nsqd's statistics.
+    pub(super) fn check_retirements(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        channels: Vec<SharedRegistrationKey>,
+    ) {
+        let mut checks: BTreeMap<Arc<str>, RetirementCheck> = BTreeMap::new();
+        for (topic, channel) in channels {
+            checks.entry(topic).or_default().channels.extend(channel);
+        }
+        self.change(NsqdKey::Session(session), |nsqd| {
+            for (topic, check) in checks {
+                nsqd.add_retirement_check(now, topic, check);
+            }
+        });
+    }
+
     pub(super) fn close(&mut self, session: SessionId) {
         self.change(NsqdKey::Session(session), Nsqd::disconnect);
     }
@@ -334,6 +355,8 @@ impl Scheduler {
             };
             // All members visit the nsqd at the same time. In different orders, they share the work instead of repeating it.
             visit.topics.shuffle(&mut self.random);
+            // Many checks of retired channels must not delay a topic that is withheld or paused.
+            visit.topics.sort_by_key(|topic| !nsqd.has_work_for(topic));
             self.queue(priority).remove(&(at, key));
             self.visits.insert(key, priority);
             self.background_visits += usize::from(visit.is_check);
@@ -374,6 +397,26 @@ impl Scheduler {
             result => result,
         };
         self.change(key, |nsqd| nsqd.finish_task(now, task, result)) == Some(true)
+    }
+
+    /// Takes the check of a topic's unregistered channels, if one is due. If it fails, the channels stay in the registry.
+    pub(super) fn take_retirement_check(
+        &mut self,
+        now: Time,
+        key: NsqdKey,
+        topic: &Arc<str>,
+    ) -> Option<RetirementCheck> {
+        self.change(key, |nsqd| nsqd.take_retirement_check(now, topic))?
+    }
+
+    pub(super) fn repeat_retirement_check(
+        &mut self,
+        at: Time,
+        key: NsqdKey,
+        topic: Arc<str>,
+        check: RetirementCheck,
+    ) {
+        self.change(key, |nsqd| nsqd.add_retirement_check(at, topic, check));
     }
 
     /// Records that a visit leaves a topic without channels, which therefore needs no second look.

@@ -1,7 +1,7 @@
 //! Runs the repairs of three members against simulated nsqds, on a simulated clock.
 //!
 //! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
-//! drives them all. `histories`, `pauses` and `processes` check properties of seeded histories, and `scripts` has single situations.
+//! drives them all. `histories`, `pauses`, `processes` and `retirements` check properties of seeded histories, and `scripts` has single situations.
 
 mod cluster;
 #[allow(dead_code, unreachable_pub)] // the tests of sessions use all of it
@@ -12,5 +12,6 @@ mod histories;
 mod nsqd;
 mod pauses;
 mod processes;
+mod retirements;
 mod scripts;
 mod world;

@@ -12,6 +12,7 @@ use super::registry::{
     NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
     is_listed,
 };
+use super::retirement::{DRAIN_CHECK_DELAY, Finding};
 use super::rules::{
     RegistryChannels, TopicHistory, UnfinishedPause, find_unfinished_pause, plan_channels,
 };
@@ -87,29 +88,12 @@ struct Visitor<'a, E: Environment> {
 
 impl<E: Environment> Visitor<'_, E> {
     async fn repair_topics(&mut self) -> Result<(), NsqdError> {
-        let repair = self.repair;
-        let key = self.visit.key;
         if self.visit.is_check {
             self.connect().await?;
         }
         for topic in &self.visit.topics {
-            let task = || repair.update(|scheduler, now| scheduler.task(now, key, topic));
-            if let Some(task) = task().filter(Task::may_have_messages) {
-                self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
-                    .await;
-            }
-            // Another member may have repaired the topic meanwhile.
-            let Some(task) = task() else {
-                continue;
-            };
-            let result = self.repair_topic(&task).await?;
-            repair.update(|scheduler, now| {
-                if scheduler.finish_task(now, key, &task, result)
-                    && let Some(session) = key.session()
-                {
-                    repair.environment.stop_withholding(session, topic);
-                }
-            });
+            self.run_task(topic).await?;
+            self.check_retirement(topic).await?;
             if self
                 .client
                 .as_ref()
@@ -117,6 +101,59 @@ impl<E: Environment> Visitor<'_, E> {
             {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    async fn run_task(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
+        let (repair, key) = (self.repair, self.visit.key);
+        let task = || repair.update(|scheduler, now| scheduler.task(now, key, topic));
+        if let Some(task) = task().filter(Task::may_have_messages) {
+            self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
+                .await;
+        }
+        // Another member may have repaired the topic meanwhile.
+        let Some(task) = task() else {
+            return Ok(());
+        };
+        let result = self.repair_topic(&task).await?;
+        repair.update(|scheduler, now| {
+            if scheduler.finish_task(now, key, &task, result)
+                && let Some(session) = key.session()
+            {
+                repair.environment.stop_withholding(session, topic);
+            }
+        });
+        Ok(())
+    }
+
+    /// Lets the owner delete the channels of a topic that were retired on this nsqd.
+    async fn check_retirement(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
+        let (repair, key) = (self.repair, self.visit.key);
+        let check =
+            repair.update(|scheduler, now| scheduler.take_retirement_check(now, key, topic));
+        let Some((check, session)) = check.zip(key.session()) else {
+            return Ok(());
+        };
+        let client = self.connect().await?;
+        let response = repair.environment.topic_stats(&client, topic).await?;
+        match check.evaluate(topic, &response) {
+            Finding::Retired(channels) => {
+                for channel in channels {
+                    repair
+                        .environment
+                        .retire_channel(session, (topic.clone(), Some(channel)));
+                }
+            }
+            Finding::MayBeDraining(check) => repair.update(|scheduler, now| {
+                scheduler.repeat_retirement_check(
+                    now + DRAIN_CHECK_DELAY,
+                    key,
+                    topic.clone(),
+                    check,
+                );
+            }),
+            Finding::NoEvidence => {}
         }
         Ok(())
     }

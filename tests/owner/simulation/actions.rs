@@ -55,6 +55,9 @@ pub enum Action {
     /// Stops the nsqd, with or without closing its connections, and restarts it after this time.
     StopNsqd(usize, bool, Option<u64>),
     Http(usize, HttpRequest, Name),
+    /// Sends this request at another member as soon as a member proposes a deletion of its own, so that the two race. With a
+    /// time, the deleting member then crashes for that long.
+    RaceNextDeletion(HttpRequest, Option<u64>),
     /// Opens a rogue client's session at a member.
     RogueConnect(usize, usize),
     RogueSend(usize, RogueCommand),
@@ -71,6 +74,10 @@ pub enum HttpRequest {
     /// Deletes the name at the nsqds as well, like nsqadmin.
     DeleteEverywhere,
     Tombstone(usize),
+    /// Pins or unpins the name.
+    Pin(bool),
+    /// Declares or withdraws the name.
+    Declare(bool),
 }
 
 /// A rogue client's command.
@@ -150,6 +157,8 @@ pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
             generate_restarts(&mut rng, at, &mut actions);
         } else if rng.percent_chance(5) {
             generate_churn(&mut rng, at, &mut actions);
+        } else if rng.percent_chance(3) {
+            generate_raced_retirement(&mut rng, at, &mut actions);
         } else {
             actions.push((at, generate_action(&mut rng)));
         }
@@ -203,6 +212,29 @@ pub fn generate_deletions_on_nsqds(seed: u64) -> Vec<TimedAction> {
     }
     actions.sort_by_key(|(at, _)| *at);
     actions
+}
+
+/// Generates only channels that are retired on all nsqds, and used again just as a member deletes them.
+pub fn generate_raced_retirements(seed: u64) -> Vec<TimedAction> {
+    let mut rng = Random::new(seed, 1);
+    let mut actions = Vec::new();
+    for at in [4_000, 50_000] {
+        generate_raced_retirement(&mut rng, at, &mut actions);
+    }
+    actions
+}
+
+fn generate_raced_retirement(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
+    let name = Name::new(rng.index(3), Some(0));
+    actions.push((at, Action::CreateName(rng.index(NSQD_COUNT), name)));
+    actions.extend((0..NSQD_COUNT).map(|nsqd| (at + 1_000, Action::DropName(nsqd, name))));
+    let request = rng.pick(&[
+        HttpRequest::Create,
+        HttpRequest::Pin(true),
+        HttpRequest::Declare(true),
+    ]);
+    let downtime = rng.pick(&[None, Some(5_000)]);
+    actions.push((at + 1_000, Action::RaceNextDeletion(request, downtime)));
 }
 
 /// Generates restarts after which a member no longer knows what its nsqds have sent to it.
@@ -301,10 +333,12 @@ fn generate_action(rng: &mut Random) -> Action {
             Action::StopNsqd(nsqd, rng.percent_chance(70), restart_delay)
         }
         67..77 => {
-            let http = match rng.below(7) {
+            let http = match rng.below(9) {
                 0 => HttpRequest::Create,
                 1..4 => HttpRequest::Delete,
                 4..6 => HttpRequest::DeleteEverywhere,
+                6 => HttpRequest::Pin(rng.percent_chance(50)),
+                7 => HttpRequest::Declare(rng.percent_chance(50)),
                 _ => HttpRequest::Tombstone(nsqd),
             };
             Action::Http(member, http, random_name(rng))

@@ -1,12 +1,16 @@
 //! Checks that a member deletes a name only for one of its two reasons, and that it does so in a healthy cluster.
+//!
+//! The nsqds here have no messages, so their statistics only say which names they have. The simulation of repairs has nsqds
+//! that drain, exit slowly, or reorder their notifications.
 
 use raftlookupd_storage::event::Proposal;
 
-use super::actions::{MEMBER_COUNT, NSQD_COUNT};
-use super::connection::Command;
+use super::actions::{Action, MEMBER_COUNT, NSQD_COUNT};
+use super::connection::{Client, Command, Connection};
 use super::losses::{Requester, deleted_name, used_name, with_requesters};
 use super::names::{NAME_COUNT, Name};
-use super::world::{ConnectionId, Time, World};
+use super::nsqd::Nsqd;
+use super::world::{ConnectionId, ProcessEvent, SimEvent, Time, World};
 use crate::driver::log::is_new;
 
 const CONFIRMATION_DELAY: Time = 15_000;
@@ -16,7 +20,7 @@ const CONFIRMATION_DELAY: Time = 15_000;
 pub struct Evidence {
     /// The sessions that have unregistered each channel, with the time.
     unregistered: [Vec<(ConnectionId, Time)>; NAME_COUNT],
-    /// Whether one of them has sent its PING since.
+    /// Whether the statistics of such a session have shown since that its nsqd lacks the channel.
     is_confirmed: [bool; NAME_COUNT],
     /// Whether a client has deleted each name, and nobody has asked for it since.
     is_deleted: [bool; NAME_COUNT],
@@ -44,17 +48,86 @@ impl World {
                 }
             }
             Command::Unregister(name) => evidence.unregistered[name.0].push((connection, self.now)),
-            Command::Ping => {
-                let confirms = |(other, at): &(ConnectionId, Time)| {
-                    *other == connection && at + CONFIRMATION_DELAY <= self.now
-                };
-                for name in Name::all() {
-                    evidence.is_confirmed[name.0] |=
-                        evidence.unregistered[name.0].iter().any(confirms);
-                }
-            }
+            Command::Ping => self.request_statistics(connection),
             Command::Identify | Command::Close => {}
         }
+    }
+
+    fn request_statistics(&mut self, connection: ConnectionId) {
+        let Connection {
+            node_index,
+            session,
+            ..
+        } = self.connections[connection];
+        let node = &mut self.nodes[node_index];
+        let names = session.map(|session| node.member.owner.take_channels_to_check(session));
+        for (topic, channel) in names.unwrap_or_default() {
+            let name = Name::find(&topic, channel.as_deref());
+            // Beside a backlog, the member reads them twice.
+            let latency = self.rng.between(1, 30) + self.rng.pick(&[0, 0, 10_000]);
+            self.schedule_in(
+                node_index,
+                latency,
+                ProcessEvent::Statistics(connection, name),
+            );
+        }
+    }
+
+    pub fn read_statistics(&mut self, connection: ConnectionId, name: Name) {
+        let Connection {
+            client,
+            node_index,
+            session,
+            ..
+        } = self.connections[connection];
+        // A rogue client has no HTTP port.
+        let (Client::Nsqd(nsqd, _), Some(session)) = (client, session) else {
+            return;
+        };
+        let Nsqd {
+            is_running, names, ..
+        } = &self.nsqds[nsqd];
+        if !is_running || !names.contains(&name.topic()) || names.contains(&name) {
+            return;
+        }
+        let evidence = &mut self.checker.evidence[node_index];
+        let confirms = |(other, at): &(ConnectionId, Time)| {
+            *other == connection && at + CONFIRMATION_DELAY <= self.now
+        };
+        evidence.is_confirmed[name.0] |= evidence.unregistered[name.0].iter().any(confirms);
+        let key = (
+            name.topic_text().into(),
+            name.channel_text().map(Into::into),
+        );
+        self.nodes[node_index]
+            .member
+            .owner
+            .retire_channel(session, key);
+        self.apply_effects(node_index);
+    }
+
+    /// Begins the planned race if a member has just proposed a deletion. Returns by how much its batch is delayed.
+    pub fn race_deletion(&mut self, node_index: usize) -> Time {
+        let in_flight = self.nodes[node_index].member.in_flight.iter();
+        let deleted = in_flight
+            .flat_map(|it| with_requesters(&it.batch.events))
+            .filter(|(requester, _)| *requester != Requester::Client)
+            .find_map(|(_, event)| deleted_name(event));
+        let Some((name, (http, downtime))) =
+            deleted.and_then(|name| Some((name, self.next_race.take()?)))
+        else {
+            return 0;
+        };
+        let name = self.rng.pick(&[name, name.topic()]);
+        self.handle_http_request((node_index + 1) % MEMBER_COUNT, http, name);
+        let delay = self.rng.pick(&[0, 50]);
+        if let Some(downtime) = downtime {
+            self.schedule(
+                delay + 12,
+                SimEvent::RunAction(Action::Crash(node_index, downtime)),
+            );
+        }
+        delay
     }
 
     /// Records the events of an entry, before a member applies it.

@@ -1,13 +1,17 @@
-//! Checks that no durable topic or channel goes that nobody has deleted.
+//! Checks that no durable topic or channel goes that no nsqd or client has deleted.
 //!
-//! An entry can remove such a name by accident: with the last nsqd of its ephemeral topic, or with a member's deletion that a
-//! creation has overtaken. The name must then be created again, unless all members that knew of it have started over.
+//! An entry can remove such a name by accident: with an ephemeral topic that no nsqd has unregistered, or with a member's
+//! deletion that a creation has overtaken. The name must then be created again, unless all members that knew of it have
+//! started over.
+
+use std::collections::BTreeSet;
 
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::values::MemberId;
 
+use super::checks::producer_index;
 use super::names::{NAME_COUNT, Name};
-use super::world::World;
+use super::world::{ConnectionId, World};
 
 /// A member, with an incarnation of it.
 type Keeper = (MemberId, u64);
@@ -19,6 +23,10 @@ pub struct Losses {
     is_requested: [bool; NAME_COUNT],
     /// For a name that was removed by accident, the members that have to create it again.
     keepers: [Vec<Keeper>; NAME_COUNT],
+    /// The UNREGISTERs of ephemeral topics that may still take effect, each with its node and its producer.
+    unregisters: BTreeSet<(Name, usize, usize)>,
+    /// The members that have released an ephemeral topic for a producer which still holds it elsewhere.
+    releases: BTreeSet<(Name, usize, Keeper)>,
 }
 
 /// Who has asked for an event.
@@ -58,23 +66,11 @@ pub fn created_name(event: &Event) -> Option<Name> {
     }
 }
 
-/// The name that an event claims or creates.
+/// The name that an event claims, creates, pins or declares.
 pub fn used_name(event: &Event) -> Option<Name> {
-    match event {
-        Event::Claim { topic, channel, .. } => Some(Name::find(topic, channel.as_deref())),
-        _ => created_name(event),
-    }
-}
-
-/// The name whose removal an event justifies, at once or later.
-fn given_up_name(requester: Requester, event: &Event) -> Option<Name> {
-    match event {
-        Event::Release { topic, channel, .. } | Event::ExpireName { topic, channel, .. } => {
-            let name = Name::find(topic, channel.as_deref());
-            (name.is_ephemeral() || !name.is_topic()).then_some(name)
-        }
-        _ => deleted_name(event).filter(|_| requester == Requester::Client),
-    }
+    event
+        .used_name()
+        .map(|(topic, channel)| Name::find(topic, channel))
 }
 
 impl World {
@@ -91,7 +87,25 @@ impl World {
         for (keeper, requester, event) in
             events.chain(leader_events.map(|event| (None, Requester::Member, event)))
         {
-            if let Some(name) = given_up_name(requester, event) {
+            if let (
+                Event::Release {
+                    producer,
+                    topic,
+                    channel,
+                },
+                Some(keeper),
+            ) = (event, keeper)
+            {
+                let name = Name::find(topic, channel.as_deref());
+                losses.is_requested[name.0] = false;
+                if name.is_topic() && name.is_ephemeral() {
+                    losses
+                        .releases
+                        .insert((name, producer_index(producer), keeper));
+                }
+            } else if let Some(name) =
+                deleted_name(event).filter(|_| requester == Requester::Client)
+            {
                 justified.extend(name.with_channels().map(Name));
                 losses.is_requested[name.with_channels()].fill(false);
                 losses.keepers[name.with_channels()].fill(Vec::new());
@@ -124,18 +138,47 @@ impl World {
                 return self
                     .report_violation("lost", format!("{name:?}, which nobody has deleted"));
             }
-            // After an UNREGISTER at one member, the topic can end with the claims of the others.
-            if !self.is_unregistered_anywhere(name.topic()) {
-                self.checker.losses.keepers[name.0] = self.incarnations().collect();
-            }
+            self.checker.losses.keepers[name.0] = self.keepers_of(name.topic());
+        }
+        let mut releases = std::mem::take(&mut self.checker.losses.releases);
+        releases.retain(|(topic, producer, _)| self.is_held(*producer, *topic));
+        self.checker.losses.releases = releases;
+    }
+
+    /// The members that have to keep the channels of an ephemeral topic that has just ended.
+    fn keepers_of(&self, topic: Name) -> Vec<Keeper> {
+        let losses = &self.checker.losses;
+        if losses.unregisters.iter().any(|(name, ..)| *name == topic) {
+            return Vec::new();
+        }
+        // Only the member that has proposed a release knows that the nsqd has merely returned without the topic.
+        let releases = losses.releases.iter().filter(|(name, ..)| *name == topic);
+        match Vec::from_iter(releases.map(|(.., keeper)| *keeper)) {
+            keepers if keepers.is_empty() => self.incarnations().collect(),
+            keepers => keepers,
         }
     }
 
-    /// Handles an UNREGISTER, which may end an ephemeral topic before its channels are created again.
-    pub fn expect_loss_by_unregister(&mut self, name: Name) {
-        if name.is_ephemeral() {
-            self.checker.losses.keepers[name.with_channels()].fill(Vec::new());
+    /// Handles an UNREGISTER, which may end an ephemeral topic, also before its channels are created again.
+    pub fn expect_loss_by_unregister(&mut self, connection: ConnectionId, name: Name) {
+        let (session, losses) = (&self.connections[connection], &mut self.checker.losses);
+        if name.is_topic() && name.is_ephemeral() {
+            losses
+                .unregisters
+                .insert((name, session.node_index, session.producer));
+            losses.keepers[name.with_channels()].fill(Vec::new());
+            losses.is_requested[name.with_channels()].fill(false);
         }
+    }
+
+    /// An UNREGISTER justifies nothing more once it is committed, and no member has the nsqd's claim.
+    pub fn forget_settled_unregisters(&mut self) {
+        let mut unregisters = std::mem::take(&mut self.checker.losses.unregisters);
+        unregisters.retain(|(topic, node_index, producer)| {
+            let node = &self.nodes[*node_index];
+            !node.is_up || !node.member.is_idle() || self.is_held(*producer, *topic)
+        });
+        self.checker.losses.unregisters = unregisters;
     }
 
     /// Checks at the end that the names which were removed by accident are back.

@@ -136,16 +136,6 @@ impl SessionOracle {
         }
     }
 
-    /// Handles a member's deletion. Returns whether it has removed anything that the session wants.
-    pub fn record_overtaken_deletion(&mut self, name: Name) -> bool {
-        let states = self.0[name.with_channels()].iter_mut();
-        let wanted = states.filter(|state| state.wanted != Wanted::No);
-        wanted
-            .map(|state| (state.is_guaranteed, state.was_deleted) = (false, true))
-            .count()
-            > 0
-    }
-
     /// Withdraws all guarantees while the member is away.
     pub fn withdraw_guarantees(&mut self) {
         for state in &mut self.0 {

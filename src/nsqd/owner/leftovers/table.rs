@@ -8,7 +8,7 @@ use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use crate::nsqd::owner::{MonotonicTime, SessionId};
 
 /// The session that decides about a leftover. A revived orphan has none.
-type Witness = Option<SessionId>;
+type DecidingSession = Option<SessionId>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -16,16 +16,18 @@ pub(super) enum State {
     Unregistered,
     /// The release is applied, and no other nsqd had the channel.
     Released,
+    /// It has waited long enough, and only the nsqd's statistics are missing.
+    Checking,
     /// The name was deleted over HTTP while this member's event for it was undecided.
     Revived,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct WaitingNames {
-    by_session: BTreeMap<(Witness, SharedRegistrationKey), (State, MonotonicTime)>,
-    by_name: BTreeSet<(SharedRegistrationKey, Witness)>,
-    /// For each session, the oldest first.
-    by_age: BTreeSet<(Witness, MonotonicTime, SharedRegistrationKey)>,
+    by_session: BTreeMap<(DecidingSession, SharedRegistrationKey), (State, MonotonicTime)>,
+    by_name: BTreeSet<(SharedRegistrationKey, DecidingSession)>,
+    /// For each session, by the end of their waits.
+    by_time: BTreeSet<(DecidingSession, MonotonicTime, SharedRegistrationKey)>,
 }
 
 impl WaitingNames {
@@ -33,32 +35,36 @@ impl WaitingNames {
         self.by_session.len()
     }
 
-    pub(super) fn state(&self, session: Witness, name: &SharedRegistrationKey) -> Option<State> {
+    pub(super) fn state(
+        &self,
+        session: DecidingSession,
+        name: &SharedRegistrationKey,
+    ) -> Option<State> {
         let (state, _) = self.by_session.get(&(session, name.clone()))?;
         Some(*state)
     }
 
     pub(super) fn insert(
         &mut self,
-        session: Witness,
+        session: DecidingSession,
         name: SharedRegistrationKey,
         state: State,
-        since: MonotonicTime,
+        until: MonotonicTime,
     ) {
         self.remove(session, &name);
         self.by_name.insert((name.clone(), session));
-        self.by_age.insert((session, since, name.clone()));
-        self.by_session.insert((session, name), (state, since));
+        self.by_time.insert((session, until, name.clone()));
+        self.by_session.insert((session, name), (state, until));
     }
 
     pub(super) fn remove(
         &mut self,
-        session: Witness,
+        session: DecidingSession,
         name: &SharedRegistrationKey,
     ) -> Option<State> {
-        let (state, since) = self.by_session.remove(&(session, name.clone()))?;
+        let (state, until) = self.by_session.remove(&(session, name.clone()))?;
         self.by_name.remove(&(name.clone(), session));
-        self.by_age.remove(&(session, since, name.clone()));
+        self.by_time.remove(&(session, until, name.clone()));
         Some(state)
     }
 
@@ -97,37 +103,38 @@ impl WaitingNames {
             .collect()
     }
 
-    /// Removes the names of a session that have waited since this time or longer.
+    /// Removes up to `limit` names of a session whose waits have ended by this time.
     pub(super) fn take_of_session(
         &mut self,
         session: SessionId,
-        until: MonotonicTime,
+        now: MonotonicTime,
+        limit: usize,
     ) -> Vec<(SharedRegistrationKey, State)> {
-        if self.by_age.is_empty() {
+        if self.by_time.is_empty() {
             return Vec::new();
         }
         let first = (Some(session), MonotonicTime::ZERO, (Arc::from(""), None));
-        let entries = self.by_age.range(first..);
-        let old =
-            entries.take_while(|(other, since, _)| *other == Some(session) && *since <= until);
-        Vec::from_iter(old.map(|(_, _, name)| name.clone()))
+        let entries = self.by_time.range(first..).take(limit);
+        let ended =
+            entries.take_while(|(other, until, _)| *other == Some(session) && *until <= now);
+        Vec::from_iter(ended.map(|(_, _, name)| name.clone()))
             .into_iter()
             .filter_map(|name| Some((name.clone(), self.remove(Some(session), &name)?)))
             .collect()
     }
 
     pub(super) fn check_invariants(&self, is_open: impl Fn(SessionId) -> bool) {
-        for ((session, name), (_, since)) in &self.by_session {
+        for ((session, name), (_, until)) in &self.by_session {
             assert!(
                 session.is_none_or(&is_open),
                 "{name:?} has outlived its session"
             );
             assert!(
                 self.by_name.contains(&(name.clone(), *session))
-                    && self.by_age.contains(&(*session, *since, name.clone())),
+                    && self.by_time.contains(&(*session, *until, name.clone())),
                 "{name:?} is not indexed"
             );
         }
-        assert_eq!([self.by_name.len(), self.by_age.len()], [self.len(); 2]);
+        assert_eq!([self.by_name.len(), self.by_time.len()], [self.len(); 2]);
     }
 }

@@ -1,6 +1,7 @@
 //! Holds what the scheduler knows about one nsqd: what its topics need, and when it has to be visited. PURE.
 
 use std::cell::OnceCell;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::{PauseNote, Target, Time};
 use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::repair::retirement::RetirementCheck;
 
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
@@ -43,6 +45,9 @@ const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The note of an nsqd that never responds or connects again is dropped after this time.
 const PAUSE_NOTE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
+/// Limits the channels of one nsqd that wait for its statistics. Further ones stay in the registry.
+const MAX_CHANNELS_TO_CHECK: usize = 4_096;
+
 /// What a stored note has beside its [`Target`], with the longest name of a topic.
 const MAX_NOTE_OVERHEAD_BYTES: usize = 100;
 
@@ -60,6 +65,10 @@ pub(super) struct Nsqd {
     is_connected: bool,
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     second_looks: BTreeMap<Arc<str>, SecondLook>,
+    /// By topic and the time at which they are due.
+    retirement_checks: BTreeMap<(Arc<str>, Time), RetirementCheck>,
+    /// The number of channels in these checks.
+    channels_to_check: usize,
     gaps: BTreeMap<Arc<str>, Gap>,
     pauses: BTreeMap<Arc<str>, Pause>,
     bytes_per_note: OnceCell<usize>,
@@ -200,6 +209,8 @@ impl Nsqd {
             is_connected,
             new_topics: BTreeMap::new(),
             second_looks: BTreeMap::new(),
+            retirement_checks: BTreeMap::new(),
+            channels_to_check: 0,
             gaps: BTreeMap::new(),
             pauses: BTreeMap::new(),
             bytes_per_note: OnceCell::new(),
@@ -277,7 +288,30 @@ impl Nsqd {
         self.new_topics.clear();
         self.second_looks.clear();
         self.gaps.clear();
+        self.forget_retirement_checks();
         self.is_connected = false;
+    }
+
+    pub(super) fn add_retirement_check(
+        &mut self,
+        at: Time,
+        topic: Arc<str>,
+        check: RetirementCheck,
+    ) {
+        let count = self.channels_to_check + check.channels.len();
+        if self.is_connected
+            && count <= MAX_CHANNELS_TO_CHECK
+            && let Entry::Vacant(entry) = self.retirement_checks.entry((topic, at))
+        {
+            entry.insert(check);
+            self.channels_to_check = count;
+            self.add_task_at(at);
+        }
+    }
+
+    fn forget_retirement_checks(&mut self) {
+        self.retirement_checks.clear();
+        self.channels_to_check = 0;
     }
 
     pub(super) fn set_gaps(
@@ -424,6 +458,18 @@ impl Nsqd {
         was_new
     }
 
+    pub(super) fn take_retirement_check(
+        &mut self,
+        now: Time,
+        topic: &Arc<str>,
+    ) -> Option<RetirementCheck> {
+        let due = (topic.clone(), Time::ZERO)..=(topic.clone(), now);
+        let key = self.retirement_checks.range(due).next()?.0.clone();
+        let check = self.retirement_checks.remove(&key)?;
+        self.channels_to_check -= check.channels.len();
+        Some(check)
+    }
+
     pub(super) fn record_stays_empty(&mut self, topic: &str) {
         if let Some(new_topic) = self.new_topics.get_mut(topic) {
             new_topic.stays_empty = true;
@@ -446,6 +492,7 @@ impl Nsqd {
             retry_delay,
         };
         self.check_at = now + retry_delay;
+        self.forget_retirement_checks();
         if !keeps_topics {
             self.new_topics.clear();
             self.second_looks.clear();
@@ -496,7 +543,12 @@ impl Nsqd {
             .second_looks
             .iter()
             .map(|(name, look)| (name, look.due_at));
-        new_topics.chain(gaps).chain(pauses).chain(second_looks)
+        let checks = self.retirement_checks.keys().map(|(name, at)| (name, *at));
+        new_topics
+            .chain(gaps)
+            .chain(pauses)
+            .chain(second_looks)
+            .chain(checks)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -77,6 +77,22 @@ impl Environment for SimulatedEnvironment {
             .cluster
             .command(self.member, |owner, now, db, can_commit| {
                 owner.stop_withholding(now, session, topic, db, can_commit);
+                CommandReply::Now(Verdict::Done)
+            });
+        self.world.wake();
+    }
+
+    fn take_channels_to_check(&self, session: SessionId) -> Vec<SharedRegistrationKey> {
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.take_channels_to_check(session)
+    }
+
+    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey) {
+        self.world
+            .state()
+            .cluster
+            .command(self.member, |owner, _, _, _| {
+                owner.retire_channel(session, name);
                 CommandReply::Now(Verdict::Done)
             });
         self.world.wake();
@@ -167,7 +183,7 @@ impl SimulatedClient {
             .push(request.clone());
         sleep(latency).await;
         let response = match &mut world.state().nsqds[self.nsqd] {
-            nsqd if nsqd.restarts != self.restarts => Err(connection_refused()),
+            nsqd if nsqd.restarts != self.restarts || nsqd.is_exiting => Err(connection_refused()),
             nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
             nsqd if matches!(nsqd.fault, Fault::RefusesOnce(refused) if refused == request) => {
                 nsqd.fault = Fault::None;

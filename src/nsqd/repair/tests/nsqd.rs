@@ -41,6 +41,10 @@ pub(super) struct Nsqd {
     pub(super) fault: Fault,
     /// The requests of members, such as `pause orders`.
     pub(super) requests: Vec<String>,
+    /// Whether it accepts no more messages.
+    pub(super) is_draining: bool,
+    /// Whether it has closed its HTTP port. It goes on sending PINGs.
+    pub(super) is_exiting: bool,
     /// A restart breaks the members' connections.
     pub(super) restarts: u32,
     /// `None` if its statistics do not say.
@@ -100,6 +104,21 @@ impl Nsqd {
         }
         self.commands
             .push_back(Command::Unregister(topic.into(), channel.map(String::from)));
+    }
+
+    /// Deletes a channel and creates it again. Each notification has a goroutine of its own, so the UNREGISTER can be last.
+    pub(super) fn recreate_out_of_order(&mut self, topic: &str, channel: &str) {
+        self.delete(topic, Some(channel));
+        self.create_channel(topic, channel);
+        let last = self.commands.len() - 1;
+        self.commands.swap(last - 1, last);
+    }
+
+    /// Begins to exit, which turns a queued notification about this channel into an UNREGISTER.
+    pub(super) fn exit_slowly(&mut self, topic: &str, channel: &str) {
+        self.is_exiting = true;
+        self.commands
+            .push_back(Command::Unregister(topic.into(), Some(channel.into())));
     }
 
     /// Deletes a channel with a large backlog. nsqd unregisters it first, and its statistics wait for the deletion.
