@@ -2,7 +2,7 @@
 //! does.
 
 mod cross_origin;
-mod own_machine;
+mod local_token;
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -177,9 +177,9 @@ impl RouterBuilder {
         methods = match (&self.state.auth, scope) {
             (None, CLUSTER) => methods.layer(middleware::from_fn_with_state(
                 self.state.clone(),
-                own_machine::require_local_token,
+                local_token::require_local_token,
             )),
-            (None, DEBUG) => methods.layer(middleware::from_fn(own_machine::require_own_machine)),
+            (None, DEBUG) => methods.layer(middleware::from_fn(local_token::require_own_machine)),
             _ => methods,
         };
         if allow != ALLOW_GET {

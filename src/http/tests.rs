@@ -1,8 +1,8 @@
 //! Tests the routes, limits and metrics of the interface, without sockets or a registry.
 
 mod backups;
+mod local_token;
 mod openapi;
-mod own_machine;
 mod receipts;
 
 use std::io::Read;
