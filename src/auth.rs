@@ -1,6 +1,6 @@
 //! Authorizes HTTP requests with the current tokens of `--auth-file`, which [`security`](crate::security) loads. `file`
 //! (PURE) parses the file, and `rules` (PURE) decides whether a request is allowed. Without that file, `local_token` guards
-//! the scope `cluster`.
+//! the scopes `cluster` and `debug`.
 
 mod file;
 pub(crate) mod local_token;

@@ -1,4 +1,4 @@
-//! Keeps the token that grants the scope `cluster` at a member without an auth file.
+//! Keeps the token that grants the scopes `cluster` and `debug` at a member without an auth file.
 //!
 //! A client's address proves nothing if a proxy or a browser runs on the member's machine. Whoever can read the data path
 //! is trusted instead. The file is read for each request, so deleting it revokes the token.

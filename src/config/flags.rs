@@ -121,8 +121,8 @@ pub struct Config {
     pub(crate) peer_allow: Option<Networks>,
 
     /// file containing the access tokens of HTTP clients, as printed by `raftlookupd token`; reloaded when it changes
-    /// (default: none; backups and membership changes then need local.token from the data path, and profiles a client on
-    /// the member's machine)
+    /// (default: none; backups, membership changes, profiles and the log level then need local.token from the data
+    /// path)
     #[arg(long, value_name = "string", help_heading = CLIENT_SECURITY_HEADING, value_parser = parse_file)]
     pub(crate) auth_file: Option<PathBuf>,
     /// <addr>:<port> to listen on for HTTPS clients; --http-address=- turns plain HTTP off

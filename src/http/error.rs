@@ -27,10 +27,8 @@ pub(crate) enum HttpError {
     Auth(AuthError),
     /// A web page of another origin has made a browser request a change.
     CrossOrigin,
-    /// The member has no auth file, and a request for the scope `debug` comes from elsewhere.
-    OwnMachineOnly,
-    /// The member has no auth file, and a request for the scope `cluster` lacks the token in the data path. The text says
-    /// why the member has no such token, if that is the cause.
+    /// The member has no auth file, and a request for the scope `cluster` or `debug` lacks the token in the data path. The
+    /// text says why the member has no such token, if that is the cause.
     NoLocalToken(Option<String>),
     /// No such path.
     NotFound,
@@ -105,11 +103,6 @@ impl HttpError {
                  forward the Host header"
                     .into(),
             ),
-            HttpError::OwnMachineOnly => Some(
-                "only programs on the member's machine, or in its container or pod, may do this, because the member has \
-                 no --auth-file"
-                    .into(),
-            ),
             HttpError::NoLocalToken(None) => Some(
                 "this needs the token in the member's data path, because the member has no --auth-file: run the command \
                  on a member's machine, or in its container or pod, with that member in --endpoints, or send this \
@@ -136,9 +129,7 @@ impl HttpError {
             HttpError::Auth(AuthError::Unauthorized(..)) => (401, code::UNAUTHORIZED.into()),
             HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
-            HttpError::OwnMachineOnly | HttpError::NoLocalToken(_) => {
-                (403, code::OWN_MACHINE_ONLY.into())
-            }
+            HttpError::NoLocalToken(_) => (403, code::OWN_MACHINE_ONLY.into()),
             HttpError::NotFound => (404, code::NOT_FOUND.into()),
             HttpError::UnknownMember(_) => (404, code::MEMBER_NOT_FOUND.into()),
             HttpError::ChangeRefused(_) => (409, code::CHANGE_REFUSED.into()),

@@ -173,13 +173,12 @@ impl RouterBuilder {
         scope: Option<Scope>,
         mut methods: MethodRouter<SharedState>,
     ) -> Self {
-        // The layer that is added last runs first. Without tokens, anybody may do what nsqlookupd offers.
+        // The layer that is added last runs first. Without tokens, anybody may read and change the registry.
         methods = match (&self.state.auth, scope) {
-            (None, CLUSTER) => methods.layer(middleware::from_fn_with_state(
+            (None, CLUSTER | DEBUG) => methods.layer(middleware::from_fn_with_state(
                 self.state.clone(),
                 local_token::require_local_token,
             )),
-            (None, DEBUG) => methods.layer(middleware::from_fn(local_token::require_own_machine)),
             _ => methods,
         };
         if allow != ALLOW_GET {

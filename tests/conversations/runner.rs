@@ -273,6 +273,7 @@ impl<'a> ConversationRunner<'a> {
         }
     }
 
+    /// Sends a request. Like a command, repeats it with the member's token if the member names its file.
     fn exchange(&mut self, request: &Request) -> Result<HttpResponse, String> {
         let (method, target, body) = (&request.method, &request.target, &request.body);
         let mut head = format!("{method} {target} HTTP/1.1\r\nHost: lookupd\r\n");
@@ -282,9 +283,18 @@ impl<'a> ConversationRunner<'a> {
         if method == "POST" || !body.is_empty() {
             head.push_str(&format!("Content-Length: {}\r\n", body.len()));
         }
-        let mut connection = Connection::open(self.next_http_port())?;
-        connection.send(&[head.as_bytes(), b"\r\n", body].concat());
-        connection.read_http_response()
+        let port = self.next_http_port();
+        let send = |head: &str| {
+            let mut connection = Connection::open(port)?;
+            connection.send(&[head.as_bytes(), b"\r\n", body].concat());
+            connection.read_http_response()
+        };
+        let response = send(&head)?;
+        let Some(file) = response.header("x-raftlookupd-token-file") else {
+            return Ok(response);
+        };
+        let token = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
+        send(&format!("{head}Authorization: Bearer {}\r\n", token.trim()))
     }
 
     fn eventually(

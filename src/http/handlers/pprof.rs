@@ -19,7 +19,7 @@ const MAX_PROFILE_SECONDS: u64 = 300;
 const INDEX_HTML: &str = "<!DOCTYPE html>
 <title>/debug/pprof</title>
 <h1>/debug/pprof</h1>
-<p>For <code>go tool pprof http://THIS:PORT/debug/pprof/...</code>
+<p>Save a profile to a file, and open that file with <code>go tool pprof</code>.
 <table>
 <tr><td><a href=\"/debug/pprof/profile?seconds=30\">profile</a>
 <td>where this member spends CPU time; <code>seconds</code> from 1 to 300, one at a time; after the

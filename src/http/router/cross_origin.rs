@@ -23,7 +23,7 @@ pub(super) async fn reject_cross_origin_writes(
     Ok(next.run(request).await)
 }
 
-pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
+fn is_cross_origin(headers: &HeaderMap) -> bool {
     // `none` means that the user has caused the request, not a page.
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";

@@ -1,18 +1,16 @@
 //! Guards the scopes `cluster` and `debug` at a member without an auth file.
 //!
-//! Every consumer must reach the HTTP port, and no client can stop an nsqlookupd for good. So `cluster` needs the
-//! [token in the data path](crate::auth::local_token). `debug` only needs a client on the member's machine, because
-//! nsqlookupd offers profiles to everybody.
+//! Every consumer must reach the HTTP port, and no client can stop an nsqlookupd for good. A membership change can stop a
+//! member, and so can the memory of one CPU profile. So both scopes need the [token in the data path](crate::auth::local_token).
 
 use std::os::unix::ffi::OsStrExt;
 
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, ORIGIN};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderValue;
+use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::cross_origin::is_cross_origin;
 use crate::auth::local_token::TOKEN_FILE_HEADER;
 use crate::http::SharedState;
 use crate::http::connection::client::ClientSocket;
@@ -27,7 +25,7 @@ pub(super) async fn require_local_token(
 ) -> Result<Response, HttpError> {
     let token = &state.local_token;
     if token.path().is_none() {
-        // A member has no token until it has loaded.
+        // A member has no token until it has loaded, because a start that fails must change nothing on disk.
         state.node().await?;
     }
     let authorization = request.headers().get(AUTHORIZATION);
@@ -50,21 +48,4 @@ pub(super) async fn require_local_token(
             Ok(refusal)
         }
     }
-}
-
-/// Passes a request on if a program on this machine has sent it.
-pub(super) async fn require_own_machine(
-    client: ClientSocket,
-    request: Request,
-    next: Next,
-) -> Result<Response, HttpError> {
-    if !client.is_on_this_machine() || is_from_web_page(request.headers()) {
-        return Err(HttpError::OwnMachineOnly);
-    }
-    Ok(next.run(request).await)
-}
-
-/// A browser on this machine runs the pages of any site. With DNS rebinding, such a page even has the member's origin.
-fn is_from_web_page(headers: &HeaderMap) -> bool {
-    headers.contains_key(ORIGIN) || is_cross_origin(headers)
 }

@@ -10,15 +10,12 @@ use tokio_util::sync::CancellationToken;
 use super::{LOCAL_TOKEN, TestMember, TestResponse};
 use crate::http::connection::client::ClientSocket;
 
-const CLUSTER_ROUTES: [&str; 5] = [
+const GUARDED_ROUTES: [&str; 11] = [
     "POST /cluster/add",
     "GET /cluster/backup",
     "POST /cluster/move",
     "POST /cluster/remove",
     "POST /cluster/transfer-leader",
-];
-
-const DEBUG_ROUTES: [&str; 6] = [
     "GET /config/log_level",
     "PUT /config/log_level",
     "GET /debug/pprof",
@@ -26,8 +23,6 @@ const DEBUG_ROUTES: [&str; 6] = [
     "GET /debug/pprof/heap",
     "GET /debug/pprof/profile",
 ];
-
-const LOOPBACK_ADDRESSES: [&str; 4] = ["127.0.0.1", "127.0.1.1", "::1", "::ffff:127.0.0.1"];
 
 impl TestMember {
     async fn send_from(
@@ -71,49 +66,15 @@ async fn refused_routes(source: &str, headers: &[(&str, &str)]) -> Vec<String> {
     refused
 }
 
-#[tokio::test(start_paused = true)]
-async fn other_machines_and_web_pages_get_only_what_nsqlookupd_offers() {
-    let expected = [&CLUSTER_ROUTES[..], &DEBUG_ROUTES].concat();
-    let rebound = [
-        ("origin", "http://evil.example:4161"),
-        ("host", "evil.example:4161"),
-    ];
-    for (source, headers) in [
-        ("192.0.2.7", &[][..]),
-        ("::ffff:192.0.2.7", &[("x-forwarded-for", "127.0.0.1")]),
-        ("127.0.0.1", &rebound),
-    ] {
-        assert_eq!(
-            refused_routes(source, headers).await,
-            expected,
-            "{source} {headers:?}"
-        );
-    }
-    // A browser sends no origin when it loads an image. Changes from other sites get another error.
-    let refused = refused_routes("127.0.0.1", &[("sec-fetch-site", "cross-site")]).await;
-    assert_eq!(
-        refused,
-        Vec::from_iter(
-            expected
-                .into_iter()
-                .filter(|route| route.starts_with("GET"))
-        )
-    );
-}
-
 /// A proxy makes every client local.
 #[tokio::test(start_paused = true)]
-async fn the_scope_cluster_needs_the_token_wherever_the_client_is() {
+async fn the_scopes_cluster_and_debug_need_the_token_wherever_the_client_is() {
     let wrong_token = [("authorization", "Bearer rlk_other")];
-    for source in LOOPBACK_ADDRESSES {
-        assert_eq!(refused_routes(source, &[]).await, CLUSTER_ROUTES);
-        assert_eq!(refused_routes(source, &wrong_token).await, CLUSTER_ROUTES);
+    for source in ["127.0.0.1", "::1", "::ffff:127.0.0.1", "192.0.2.7"] {
+        assert_eq!(refused_routes(source, &[]).await, GUARDED_ROUTES);
+        assert_eq!(refused_routes(source, &wrong_token).await, GUARDED_ROUTES);
         assert_eq!(refused_routes(source, &[LOCAL_TOKEN]).await, [""; 0]);
     }
-    assert_eq!(
-        refused_routes("192.0.2.7", &[LOCAL_TOKEN]).await,
-        DEBUG_ROUTES
-    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,7 +110,7 @@ async fn only_a_client_on_the_members_machine_learns_about_the_token_file() {
 async fn a_member_that_has_no_token_yet_says_that_it_is_loading() {
     let member = TestMember::with_state(|state| state.local_token = Arc::default()).await;
     let loading = r#"{"message":"LOADING"}"#;
-    member
-        .assert_response("GET /cluster/backup", 503, loading)
-        .await;
+    for route in GUARDED_ROUTES {
+        member.assert_response(route, 503, loading).await;
+    }
 }

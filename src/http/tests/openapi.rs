@@ -46,7 +46,11 @@ fn common_errors(route: &str, scope: Option<&str>) -> Vec<HttpError> {
         errors.push(AuthError::Forbidden(Scope::Read, Principal::default()).into());
     }
     if matches!(scope, Some("cluster" | "debug")) {
-        errors.push(HttpError::OwnMachineOnly);
+        errors.push(HttpError::NoLocalToken(None));
+    }
+    if scope == Some("debug") {
+        // A member has no local token until it has loaded. The scope `cluster` waits for that with any token.
+        errors.push(HttpError::Loading(None));
     }
     errors
 }
@@ -308,7 +312,7 @@ const INTRODUCTION: &str = "The HTTP API of raftlookupd, a Raft-replicated repla
     any request to any member. New routes, arguments and fields may be added. Existing ones change only where users \
     gain from that, and the changelog then has the upgrade step.";
 
-const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, the scope `cluster` needs the token in the file `local.token` of the member's data path, and only programs on the member's machine have the scope `debug`.";
+const TOKEN_DESCRIPTION: &str = "Tokens are required only if the member runs with `--auth-file`. Each operation names the scope that it requires. Without that flag, the scopes `cluster` and `debug` need the token in the file `local.token` of the member's data path.";
 
 /// Removes details of the source: sizes of integers, defaults for omitted fields, and line breaks.
 fn simplify(value: &mut Value) {

@@ -31,10 +31,17 @@ fn a_cpu_profile_ends_when_its_client_disconnects() {
     let cluster = Cluster::start(1, &[]);
     let port = cluster.members[0].http_port;
     let next = || http::get_with_long_timeout(port, "/debug/pprof/profile?seconds=1").unwrap();
+    let token_file = cluster.members[0].data_path.join("local.token");
+    let token = wait_for("the token is created", || {
+        std::fs::read_to_string(&token_file).ok()
+    });
+    let request = format!(
+        "GET /debug/pprof/profile?seconds=300 HTTP/1.1\r\nHost: test\r\nAuthorization: Bearer {}\r\n\r\n",
+        token.trim()
+    );
     let leaving = wait_for("the first is being taken", || {
         let mut first = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let request = b"GET /debug/pprof/profile?seconds=300 HTTP/1.1\r\nHost: test\r\n\r\n";
-        first.write_all(request).unwrap();
+        first.write_all(request.as_bytes()).unwrap();
         // Otherwise this request was faster, and the first one was refused.
         (next().status == 500).then_some(first)
     });

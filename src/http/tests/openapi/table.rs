@@ -444,8 +444,8 @@ pub(super) fn error_meaning(error: &HttpError) -> &'static str {
         HttpError::CrossOrigin => {
             "A browser sent the request on behalf of a web page from another origin."
         }
-        HttpError::OwnMachineOnly | HttpError::NoLocalToken(_) => {
-            "The member has no auth file. The scope `cluster` then needs the token in its `local.token`, and `debug` a program on its machine."
+        HttpError::NoLocalToken(_) => {
+            "The member has no auth file. The scopes `cluster` and `debug` then need the token in its `local.token`."
         }
         HttpError::NotFound => "The path does not exist.",
         HttpError::MethodNotAllowed(_) => {
