@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -17,8 +17,9 @@ use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri};
 use parking_lot::Mutex;
-use raftlookupd_raft::storage::own_files::LOCAL_TOKEN_FILE;
-use rustix::fs::{Mode, OFlags};
+use raftlookupd_raft::storage::own_files::{LOCAL_TOKEN_FILE, LOCK_FILE};
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::io::Errno;
 
 use crate::auth::local_token::TOKEN_FILE_HEADER;
 use crate::cli::client::credentials::path_in;
@@ -113,15 +114,27 @@ impl Authorization for Option<Token> {
         else {
             return Ok(None);
         };
-        let token = read_regular_file(path).map_err(|error| {
-            let advice = match error.kind() {
-                ErrorKind::PermissionDenied => "run the command with sudo, or as the member's user",
-                _ => "run the command with sudo, or in the member's container or pod, or pass a copy with --token-file",
-            };
-            let path = escape(&path.to_string_lossy()).to_string();
-            format!("this needs the member's token, but {path} cannot be read: {error}; {advice}")
-        })?;
-        Ok(bearer_header(&token))
+        let shown = escape(&path.to_string_lossy()).to_string();
+        match read_if_member_runs(path.parent().unwrap_or(path)) {
+            Ok(Some(token)) => Ok(bearer_header(&token)),
+            Ok(None) => Err(format!(
+                "it asks for the token in {shown}, which was not sent, because no member runs on that data path: check \
+                 which program listens at this address"
+            )),
+            Err(error) => {
+                let advice = match error.kind() {
+                    ErrorKind::PermissionDenied => {
+                        "run the command with sudo, or as the member's user"
+                    }
+                    _ => {
+                        "run the command with sudo, or in the member's container or pod, or pass a copy with --token-file"
+                    }
+                };
+                Err(format!(
+                    "this needs the member's token, but {shown} cannot be read: {error}; {advice}"
+                ))
+            }
+        }
     }
 }
 
@@ -130,11 +143,20 @@ fn needs_cluster_scope(method: &Method, url: &Uri) -> bool {
     route.is_some_and(|route| method == Method::POST || route == "backup")
 }
 
-/// Reads the beginning of a file. A link could lead to any other file, and a pipe could block.
-fn read_regular_file(path: &Path) -> io::Result<String> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    io::read_to_string(file.take(MAX_TOKEN_BYTES))
+/// Reads the token in a data path; `None` unless the data path is locked. While a member is stopped, another program can
+/// listen on its port.
+fn read_if_member_runs(data_path: &Path) -> io::Result<Option<String>> {
+    // That program chooses the path. It could redirect a link between two opens, so both files are opened relative to one
+    // directory. A link in their place could lead to any other file, and a pipe could block.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let dir = rustix::fs::open(data_path, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let open = |name| openat(&dir, name, flags | OFlags::NOFOLLOW, Mode::empty()).map(File::from);
+    let token = io::read_to_string(open(LOCAL_TOKEN_FILE)?.take(MAX_TOKEN_BYTES))?;
+    let is_locked = match open(LOCK_FILE) {
+        Err(Errno::NOENT) => false,
+        lock => matches!(lock?.try_lock_shared(), Err(TryLockError::WouldBlock)),
+    };
+    Ok(is_locked.then_some(token))
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -208,15 +230,44 @@ mod tests {
         }
     }
 
+    /// What a command with this token sends to a local server that asks for a file.
+    fn header_for_file(
+        token: Option<Token>,
+        url: &'static str,
+        file: &Path,
+    ) -> Result<Option<HeaderValue>, String> {
+        let path = HeaderValue::from_bytes(file.as_os_str().as_bytes()).unwrap();
+        let headers = HeaderMap::from_iter([(TOKEN_FILE_HEADER, path)]);
+        token.header_for_local_server(&Method::GET, &Uri::from_static(url), &headers)
+    }
+
+    const BACKUP_URL: &str = "http://a:1/cluster/backup";
+
+    fn lock(data_path: &Path) -> File {
+        let file = File::create(data_path.join(LOCK_FILE)).unwrap();
+        file.lock().unwrap();
+        file
+    }
+
+    #[test]
+    fn the_local_token_is_sent_only_while_its_data_path_is_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(LOCAL_TOKEN_FILE);
+        std::fs::write(&file, "rlk_1\n").unwrap();
+        let header = || header_for_file(None, BACKUP_URL, &file);
+        assert!(header().unwrap_err().contains("no member runs"));
+        let lock = lock(dir.path());
+        assert_eq!(header(), Ok(bearer_header("rlk_1")));
+        lock.unlock().unwrap();
+        assert!(header().unwrap_err().contains("no member runs"));
+    }
+
     #[test]
     fn only_a_regular_file_named_local_token_is_sent_to_a_server_that_asks() {
         let dir = tempfile::tempdir().unwrap();
-        let header_at = |url, name: &str| {
-            let path = HeaderValue::from_bytes(dir.path().join(name).as_os_str().as_bytes());
-            let headers = HeaderMap::from_iter([(TOKEN_FILE_HEADER, path.unwrap())]);
-            None::<Token>.header_for_local_server(&Method::GET, &Uri::from_static(url), &headers)
-        };
-        let header_for = |name| header_at("http://a:1/cluster/backup", name);
+        let _lock = lock(dir.path());
+        let header_at = |url, name: &str| header_for_file(None, url, &dir.path().join(name));
+        let header_for = |name| header_at(BACKUP_URL, name);
         let missing = header_for("local.token").unwrap_err();
         assert!(missing.contains("local.token cannot be read") && missing.contains("sudo"));
         for name in ["admin.token", "my-local.token"] {
