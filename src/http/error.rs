@@ -30,6 +30,8 @@ pub(crate) enum HttpError {
     /// The member has no auth file, and a request for the scope `cluster` or `debug` lacks the token in the data path. The
     /// text says why the member has no such token, if that is the cause.
     NoLocalToken(Option<String>),
+    /// As `NoLocalToken`, but the request has another token.
+    WrongLocalToken,
     /// No such path.
     NotFound,
     /// The path only allows these methods.
@@ -109,6 +111,12 @@ impl HttpError {
                  member's local.token, with --token-file or as a Bearer token. Each member has its own"
                     .into(),
             ),
+            HttpError::WrongLocalToken => Some(
+                "the given token was refused: this member has no --auth-file, and accepts only the token that is now in \
+                 local.token, in the data path on the member's machine. Each member has its own, and replaces it when its \
+                 address changes"
+                    .into(),
+            ),
             HttpError::NoLocalToken(Some(error)) => {
                 Some(format!("this needs the token in the member's data path, but the member has none: {error}").into())
             }
@@ -129,7 +137,9 @@ impl HttpError {
             HttpError::Auth(AuthError::Unauthorized(..)) => (401, code::UNAUTHORIZED.into()),
             HttpError::Auth(AuthError::Forbidden(..)) => (403, "FORBIDDEN".into()),
             HttpError::CrossOrigin => (403, "CROSS_ORIGIN".into()),
-            HttpError::NoLocalToken(_) => (403, code::OWN_MACHINE_ONLY.into()),
+            HttpError::NoLocalToken(_) | HttpError::WrongLocalToken => {
+                (403, code::OWN_MACHINE_ONLY.into())
+            }
             HttpError::NotFound => (404, code::NOT_FOUND.into()),
             HttpError::UnknownMember(_) => (404, code::MEMBER_NOT_FOUND.into()),
             HttpError::ChangeRefused(_) => (409, code::CHANGE_REFUSED.into()),

@@ -122,20 +122,28 @@ impl Authorization for Option<Token> {
                  which program listens at this address"
             )),
             Err(error) => {
-                let advice = match error.kind() {
-                    ErrorKind::PermissionDenied => {
-                        "run the command with sudo, or as the member's user"
-                    }
-                    _ => {
-                        "run the command with sudo, or in the member's container or pod, or pass a copy with --token-file"
-                    }
-                };
-                Err(format!(
-                    "this needs the member's token, but {shown} cannot be read: {error}; {advice}"
-                ))
+                let is_token_refused = self.header_for(method, url).is_some();
+                Err(explain_unreadable_token(&shown, &error, is_token_refused))
             }
         }
     }
+}
+
+/// Explains that the member's own token is out of reach, after a request with or without another token.
+fn explain_unreadable_token(path: &str, error: &io::Error, is_token_refused: bool) -> String {
+    if is_token_refused {
+        return format!(
+            "the given token was refused, and the member's own token in {path} cannot be read: {error}; make a new copy of \
+             that file"
+        );
+    }
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => "run the command with sudo, or as the member's user",
+        _ => {
+            "run the command with sudo, or in the member's container or pod, or pass a copy with --token-file"
+        }
+    };
+    format!("this needs the member's token, but {path} cannot be read: {error}; {advice}")
 }
 
 fn needs_cluster_scope(method: &Method, url: &Uri) -> bool {
@@ -283,6 +291,23 @@ mod tests {
             header_at("http://a:1/cluster/status", "local.token"),
             Ok(None)
         );
+    }
+
+    #[test]
+    fn a_refused_token_is_reported_without_advising_its_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(LOCAL_TOKEN_FILE);
+        // A token that prefers HTTPS was not sent, so it was not refused.
+        for prefers_https in [false, true] {
+            let token = Token {
+                header: bearer_header("rlk_old").unwrap(),
+                prefers_https,
+                required_by: Arc::default(),
+            };
+            let error = header_for_file(Some(token), BACKUP_URL, &file).unwrap_err();
+            assert_eq!(error.contains("was refused"), !prefers_https, "{error}");
+            assert_eq!(error.contains("--token-file"), prefers_https, "{error}");
+        }
     }
 
     #[test]

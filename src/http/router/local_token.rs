@@ -38,7 +38,10 @@ pub(super) async fn require_local_token(
         Ok(true) => Ok(next.run(request).await),
         Err(error) if is_local => Err(HttpError::NoLocalToken(Some(error.to_string()))),
         Ok(false) | Err(_) => {
-            let mut refusal = HttpError::NoLocalToken(None).into_response();
+            let error = authorization.map_or(HttpError::NoLocalToken(None), |_| {
+                HttpError::WrongLocalToken
+            });
+            let mut refusal = error.into_response();
             let path = token.path().filter(|_| is_local);
             let path =
                 path.and_then(|path| HeaderValue::from_bytes(path.as_os_str().as_bytes()).ok());

@@ -78,6 +78,20 @@ async fn the_scopes_cluster_and_debug_need_the_token_wherever_the_client_is() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wrong_token_is_not_reported_as_a_missing_one() {
+    let mut member = TestMember::new().await;
+    for headers in [&[][..], &[("authorization", "Bearer rlk_old")]] {
+        let refusal = member
+            .send_from("192.0.2.7", "GET /cluster/backup", headers)
+            .await;
+        let (reason, has_token) = (refusal.body, !headers.is_empty());
+        assert_eq!(reason.contains("was refused"), has_token, "{reason}");
+        assert_eq!(reason.contains("--token-file"), !has_token, "{reason}");
+        assert!(!reason.contains("rlk_"), "{reason}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_client_on_the_members_machine_learns_about_the_token_file() {
     const ROUTE: &str = "GET /cluster/backup";
     let mut member = TestMember::new().await;

@@ -444,7 +444,7 @@ pub(super) fn error_meaning(error: &HttpError) -> &'static str {
         HttpError::CrossOrigin => {
             "A browser sent the request on behalf of a web page from another origin."
         }
-        HttpError::NoLocalToken(_) => {
+        HttpError::NoLocalToken(_) | HttpError::WrongLocalToken => {
             "The member has no auth file. The scopes `cluster` and `debug` then need the token in its `local.token`."
         }
         HttpError::NotFound => "The path does not exist.",
