@@ -12,7 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::api::ErrorMessage;
-use crate::cli::client::token::TOKEN_ADVICE;
+use crate::cli::client::token::{TOKEN_ADVICE, is_token_refused};
 use crate::error::{CliError, FailureKind, code};
 use crate::http_client::{BufferedResponse, RequestError};
 use crate::text::escape::escape;
@@ -99,7 +99,7 @@ pub(super) fn interpret_error<T>(
         code::NOT_FOUND => return Err(CliError::new(FailureKind::WrongServer, text)),
         // Another endpoint may be the member on this machine.
         code::OWN_MACHINE_ONLY => return Err(CliError::new(kind, text)),
-        code::UNAUTHORIZED => {
+        code::UNAUTHORIZED if !is_token_refused(&response.headers) => {
             CliError::new(FailureKind::AccessDenied, format!("{text}; {TOKEN_ADVICE}"))
         }
         // Members use these statuses only with error codes that map to a kind. Some gateways use the same JSON.

@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use hyper::header::{HeaderMap, HeaderValue};
+use hyper::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri};
 use parking_lot::Mutex;
@@ -144,6 +144,12 @@ fn explain_unreadable_token(path: &str, error: &io::Error, is_token_refused: boo
         }
     };
     format!("this needs the member's token, but {path} cannot be read: {error}; {advice}")
+}
+
+/// Whether a 401 says that the request had a token, which is not valid (RFC 6750).
+pub(super) fn is_token_refused(headers: &HeaderMap) -> bool {
+    let challenge = headers.get(WWW_AUTHENTICATE);
+    challenge.is_some_and(|value| value.to_str().is_ok_and(|it| it.contains("invalid_token")))
 }
 
 fn needs_cluster_scope(method: &Method, url: &Uri) -> bool {

@@ -42,6 +42,8 @@ fn tokens_decide_who_may_write() {
     let advice = "this request requires a token with the scope write; provide a token with --token-file or \
                   RAFTLOOKUPD_TOKEN";
     run_cli(&[member.http_port], &create).expect_stderr(1, advice);
+    let unknown = run_with_token(member, "rlk_old", &create).expect_stderr(1, "is not known");
+    assert!(!unknown.stderr.contains("--token-file"), "{unknown:?}");
     let message = "the token reader does not have the scope write";
     run_with_token(member, &reader, &create).expect_stderr(1, message);
     run_with_token(member, &writer, &create).expect_code(0);
