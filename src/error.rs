@@ -78,7 +78,7 @@ pub enum Error {
     SettingFile {
         /// The flag, without dashes.
         flag: &'static str,
-        /// The file.
+        /// The file, unless the value may be a secret.
         file: String,
         /// What is wrong with it.
         reason: String,

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use crate::config::flags::{canonical_setting, declared_flags, env_var_name, type_name};
 use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
+use crate::text::secret_path::show_value;
 use crate::text::suggestion::closest_match;
 
 /// The prefix of all variables.
@@ -83,6 +84,7 @@ pub(super) fn read(
             continue;
         }
         let value = value.into_string().map_err(|value| {
+            let value = show_value(name, &value);
             Error::Usage(format!(
                 "invalid value {value:?} for {variable}: it is not UTF-8"
             ))

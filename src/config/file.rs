@@ -8,6 +8,7 @@ use toml::{Table, Value};
 use crate::config::flags::{canonical_setting, config_key, declared_flags, takes_list, type_name};
 use crate::config::{SourceSettings, Warning};
 use crate::error::{Error, Result};
+use crate::text::secret_path::show_value;
 use crate::text::suggestion::closest_match;
 use crate::text::toml_file::explain_error;
 use crate::text::user_file::{Reader, decode};
@@ -74,7 +75,9 @@ fn to_flag_value(flag: &Arg, value: &Value) -> Result<String> {
     };
     Err(Error::ConfigValue {
         key: config_key(name),
-        value: value.to_string(),
+        value: show_value(name, value.to_string().as_ref())
+            .to_string_lossy()
+            .into(),
         reason: expected_form.into(),
     })
 }

@@ -11,6 +11,7 @@ use crate::config::flags::{
     NSQLOOKUPD_HEADING, canonical_setting, declared_flags, split_setting, takes_list, type_name,
 };
 use crate::error::{Error, Result};
+use crate::text::secret_path::{is_secret_setting, show_value};
 
 /// What a command line requests.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,14 +32,17 @@ pub(super) enum CommandLine {
 /// Parses the arguments after the program's name.
 pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandLine> {
     let flags = declared_flags();
-    let mut settings = Vec::new();
+    let mut settings: Vec<String> = Vec::new();
     let mut ignored = None;
     let mut is_terminated = false;
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
-        let arg = into_utf8(arg)?;
+        let arg = into_utf8(arg, "")?;
         let Some(flag) = arg.strip_prefix('-').filter(|rest| !rest.is_empty()) else {
-            ignored = Some(arg);
+            // The shell has split a secret of two lines if its variable lacks quotes.
+            let previous = settings.last().and_then(|it| split_setting(it));
+            let shown = show_value(previous.map_or("", |(name, _)| name), arg.as_ref());
+            ignored = Some(shown.to_string_lossy().into_owned());
             break;
         };
         if flag == "-" {
@@ -67,7 +71,7 @@ pub(super) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
             ("bool", Some(value)) => parse_bool(name, &value)?.to_string(),
             (_, Some(value)) => value,
             (_, None) => match args.next() {
-                Some(value) => into_utf8(value)?,
+                Some(value) => into_utf8(value, name)?,
                 None => return Err(Error::Usage(format!("flag needs an argument: -{name}"))),
             },
         };
@@ -115,9 +119,17 @@ fn parse_bool(name: &str, value: &str) -> Result<bool> {
     }
 }
 
-fn into_utf8(arg: OsString) -> Result<String> {
-    arg.into_string()
-        .map_err(|arg| Error::Usage(format!("{arg:?} is not valid UTF-8")))
+/// Converts an argument. `flag` is the flag whose value it is, or empty.
+fn into_utf8(arg: OsString, flag: &str) -> Result<String> {
+    arg.into_string().map_err(|arg| {
+        let text = arg.to_string_lossy();
+        Error::Usage(match text.split_once('=') {
+            Some((name, _)) if flag.is_empty() && is_secret_setting(name) => {
+                format!("the value of {name:?} is not valid UTF-8")
+            }
+            _ => format!("{:?} is not valid UTF-8", show_value(flag, &arg)),
+        })
+    })
 }
 
 /// The width of the column with the names of raftlookupd's own flags.

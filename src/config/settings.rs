@@ -10,6 +10,7 @@ use crate::error::{Error, Result};
 use crate::logging::LogSettings;
 use crate::net::address::join_host_port;
 use crate::text::durations::format_duration;
+use crate::text::secret_path::show_path;
 
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -157,17 +158,17 @@ impl Config {
         let policy = |reason| invalid_setting("tls-client-auth-policy", "require-verify", reason);
         match (&self.tls_cert, &self.tls_key, &self.tls_root_ca_file) {
             (Some(file), None, _) => {
-                invalid_setting("tls-cert", file.display(), "requires tls-key")
+                invalid_setting("tls-cert", show_path(file), "requires tls-key")
             }
             (None, Some(file), _) => {
-                invalid_setting("tls-key", file.display(), "requires tls-cert")
+                invalid_setting("tls-key", show_path(file), "requires tls-cert")
             }
             (None, None, _) if verify => policy("requires tls-cert, tls-key and tls-root-ca-file"),
             (Some(_), Some(_), None) if verify => policy("requires tls-root-ca-file"),
             // Otherwise the member would seem to verify its clients.
             (Some(_), Some(_), Some(file)) if !verify => {
                 let expected_form = "requires tls-client-auth-policy=require-verify";
-                invalid_setting("tls-root-ca-file", file.display(), expected_form)
+                invalid_setting("tls-root-ca-file", show_path(file), expected_form)
             }
             _ => Ok(()),
         }
@@ -187,7 +188,7 @@ impl Config {
                 let others: Vec<_> = flags.into_iter().filter(|other| *other != flag).collect();
                 invalid_setting(
                     flag,
-                    file.display(),
+                    show_path(file),
                     &format!("requires {}", others.join(" and ")),
                 )
             }
@@ -198,10 +199,10 @@ impl Config {
     fn check_nsqd_tls(&self) -> Result<()> {
         match (&self.nsqd_tls_cert, &self.nsqd_tls_key) {
             (Some(file), None) => {
-                invalid_setting("nsqd-tls-cert", file.display(), "requires nsqd-tls-key")
+                invalid_setting("nsqd-tls-cert", show_path(file), "requires nsqd-tls-key")
             }
             (None, Some(file)) => {
-                invalid_setting("nsqd-tls-key", file.display(), "requires nsqd-tls-cert")
+                invalid_setting("nsqd-tls-key", show_path(file), "requires nsqd-tls-cert")
             }
             _ => Ok(()),
         }

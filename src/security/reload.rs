@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::text::secret_path::{describe_read_error, show_path};
 use crate::text::user_file;
 
 /// Polling is cheap, because the files are short and few.
@@ -81,7 +82,7 @@ impl<T: Send + Sync> Reloadable<T> {
             let (flag, file) = files.get(index).cloned().unwrap_or_default();
             Error::SettingFile {
                 flag,
-                file: file.display().to_string(),
+                file: show_path(&file).into(),
                 reason,
             }
         };
@@ -226,7 +227,7 @@ fn read_files(
     read: user_file::Reader,
 ) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
     let contents = files.iter().enumerate().map(|(index, (_, file))| {
-        read(file).map_err(|error| (index, format!("cannot read {}: {error}", file.display())))
+        read(file).map_err(|error| (index, describe_read_error(file, &error)))
     });
     contents.collect()
 }

@@ -4,6 +4,8 @@
 //! common mistakes are recognized from the line that the parser rejects. A wrong hint is worse than none, so the
 //! parser's message is kept wherever that line is ambiguous.
 
+use crate::text::secret_path::{is_secret_setting, looks_like_path};
+
 /// Longer values are not repeated in messages.
 const MAX_SHOWN_VALUE_BYTES: usize = 60;
 
@@ -21,15 +23,18 @@ pub(crate) fn explain_error(text: &str, error: &toml::de::Error) -> String {
     let number = line_number_at(text.as_bytes(), start);
     let line = text.lines().nth(number - 1).unwrap_or_default();
     let (key, value) = match line.split_once('=') {
-        Some((key, value)) if is_key(key.trim()) => (Some(key.trim()), value.trim()),
+        Some((key, value)) if is_key(key.trim()) && !is_base64(line) => {
+            (Some(key.trim()), value.trim())
+        }
         _ => (None, ""),
     };
+    let may_quote = !key.is_some_and(is_secret_setting) || looks_like_path(value);
     let hint = explain_without_quoting(text, start).or_else(|| {
         if find_unclosed_list(text.get(..start)?).is_some() {
             return None;
         }
-        explain_bad_quotes(value)
-            .or_else(|| explain_unquoted_value(key?, value))
+        explain_bad_quotes(value, may_quote)
+            .or_else(|| explain_unquoted_value(key?, value, may_quote))
             .or_else(|| explain_foreign_syntax(line))
     });
     let reason = hint.unwrap_or_else(|| error.message().replace('\n', " "));
@@ -95,6 +100,12 @@ fn line_number_at(content: &[u8], position: usize) -> usize {
 fn is_key(text: &str) -> bool {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
     !text.is_empty() && text.chars().all(is_valid)
+}
+
+/// Whether a line may be a secret in Base64, whose padding would make it a key.
+fn is_base64(line: &str) -> bool {
+    let data = line.trim().trim_end_matches('=');
+    data.chars().all(|c| c.is_ascii_alphanumeric()) && !looks_like_path(data)
 }
 
 /// The characters outside of quotes and comments, with their positions.
@@ -186,7 +197,7 @@ fn explain_character(c: char) -> String {
 }
 
 /// Explains a string that lacks its closing quote, or has something after it.
-fn explain_bad_quotes(value: &str) -> Option<String> {
+fn explain_bad_quotes(value: &str, may_quote: bool) -> Option<String> {
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''))?;
     let text = value.strip_prefix(quote)?;
     if text.contains('\\') {
@@ -203,11 +214,11 @@ fn explain_bad_quotes(value: &str) -> Option<String> {
     }
     let is_short =
         !rest.is_empty() && rest.len() <= MAX_SHOWN_VALUE_BYTES && !rest.starts_with('#');
-    is_short.then(|| format!("remove {rest:?} after its value"))
+    (is_short && may_quote).then(|| format!("remove {rest:?} after its value"))
 }
 
 /// Explains a string without quotes, or a value in the syntax of another format.
-fn explain_unquoted_value(key: &str, value: &str) -> Option<String> {
+fn explain_unquoted_value(key: &str, value: &str, may_quote: bool) -> Option<String> {
     let value = value.split(" #").next().unwrap_or_default().trim_end();
     let lower = value.to_lowercase();
     if matches!(lower.as_str(), "true" | "false") && lower != value {
@@ -231,7 +242,8 @@ fn explain_unquoted_value(key: &str, value: &str) -> Option<String> {
         // Whether the key takes a list is not known here.
         return Some("its value must be in quotes, or be a list as in [\"a\", \"b\"]".into());
     }
-    let shown = if value.len() <= MAX_SHOWN_VALUE_BYTES && !value.contains(['"', '\\']) {
+    let shown = if may_quote && value.len() <= MAX_SHOWN_VALUE_BYTES && !value.contains(['"', '\\'])
+    {
         value
     } else {
         "..."
@@ -252,6 +264,20 @@ fn explain_foreign_syntax(line: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_secret_in_place_of_a_path_is_not_quoted() {
+        let secret = "k3Zq8Jw1xYb0Tn5uVc7dRe2mHs9LpAo4iGf6KzWE=";
+        let explain = |text: &str| explain_error(text, &text.parse::<toml::Table>().unwrap_err());
+        for before in ["cluster_secret_file = ", "secret = ", "tls_key = 'a'", ""] {
+            let error = explain(&format!("{before}{secret}"));
+            assert!(
+                error.starts_with("line 1") && !error.contains("k3Zq"),
+                "{error}"
+            );
+        }
+        assert!(explain("tls_key = /etc/a.key").ends_with("tls_key = \"/etc/a.key\""));
+    }
 
     #[test]
     fn common_mistakes_are_explained() {

@@ -12,6 +12,7 @@ use crate::config::{
 };
 use crate::security::system_cas::default_cas;
 use crate::security::tls::{self, IdentityFiles};
+use crate::text::secret_path::describe_read_error;
 use crate::text::user_file;
 
 /// Follows a command's own flags in its help. Each flag below it has a `display_order`, because clap would interleave
@@ -131,6 +132,5 @@ pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
 }
 
 pub(crate) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
-    user_file::read(file)
-        .map_err(|error| format!("{flag}: cannot read {}: {error}", file.display()))
+    user_file::read(file).map_err(|error| format!("{flag}: {}", describe_read_error(file, &error)))
 }

@@ -28,6 +28,7 @@ use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::http_client::Authorization;
 use crate::text::escape::escape;
+use crate::text::secret_path::describe_read_error;
 use crate::text::toml_file::explain_wrapped_secret;
 use crate::text::user_file;
 
@@ -196,12 +197,13 @@ fn is_https_configured() -> bool {
 }
 
 fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
-    let read_error = |reason: String| {
+    let content = user_file::read(file).map_err(|error| {
+        CliError::other(describe_read_error(file, &error)).context("the token's file")
+    })?;
+    let text = user_file::decode(&content).map_err(|reason| {
         let file = file.display();
         CliError::other(format!("cannot read the token from {file}: {reason}"))
-    };
-    let content = user_file::read(file).map_err(|error| read_error(error.to_string()))?;
-    let text = user_file::decode(&content).map_err(read_error)?;
+    })?;
     bearer_header(&text).ok_or_else(|| invalid_token(file.display(), &text))
 }
 

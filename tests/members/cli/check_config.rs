@@ -1,6 +1,8 @@
 //! Tests `raftlookupd check-config` with files and variables. The conversations test it with flags alone.
 
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
@@ -82,10 +84,8 @@ fn the_summary_shows_exactly_the_protections_that_are_on() {
     }
 }
 
-#[test]
-fn every_file_is_read_and_parsed() {
-    let files = Files::new();
-    files.write("garbage", "?");
+/// The flags of a member that name a file with credentials.
+fn file_flags() -> Vec<String> {
     let command = Config::command();
     let names_file = |flag: &&str| {
         ["-file", "-cert", "-key"]
@@ -96,10 +96,51 @@ fn every_file_is_read_and_parsed() {
         command
             .get_arguments()
             .filter_map(clap::Arg::get_long)
-            .filter(names_file),
+            .filter(names_file)
+            .map(String::from),
     );
     assert!(flags.len() >= 8, "{flags:?}");
-    for flag in flags {
+    flags
+}
+
+#[test]
+fn a_secret_in_place_of_any_path_is_not_quoted() {
+    let (files, secret) = (Files::new(), "s3cret".repeat(8));
+    let raw = OsString::from_vec([secret.as_bytes(), b"\xff"].concat());
+    for flag in file_flags() {
+        let assert_hidden = |output: CommandOutput| {
+            // This CA file is not read without a certificate.
+            let is_refused = output.code != Some(0) || flag == "tls-root-ca-file";
+            assert!(is_refused, "{flag}: {output:?}");
+            assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+        };
+        let key = flag.replace('-', "_");
+        let variable = format!("RAFTLOOKUPD_{}", key.to_uppercase());
+        let with_others = files.check(&format!("--{flag}={secret}"));
+        assert_hidden(with_others.expect_stderr(1, "give a file's path"));
+        let two_lines = format!("--{flag}={secret} {secret}");
+        assert_hidden(run_command(&mut files.command(&two_lines)));
+        assert_hidden(run_command(files.command("").env(&variable, &secret)));
+        assert_hidden(run_command(files.command("").env(&variable, &raw)));
+        assert_hidden(run_command(files.command(&format!("--{flag}")).arg(&raw)));
+        let joined = OsString::from_iter([format!("--{flag}=").into(), raw.clone()]);
+        assert_hidden(run_command(files.command("").arg(joined)));
+        for value in [
+            format!("'{secret}'"),
+            format!("['{secret}']"),
+            secret.clone(),
+        ] {
+            files.write("config", &format!("{key} = {value}"));
+            assert_hidden(run_command(&mut files.command("--config=config")));
+        }
+    }
+}
+
+#[test]
+fn every_file_is_read_and_parsed() {
+    let files = Files::new();
+    files.write("garbage", "?");
+    for flag in file_flags() {
         let error = format!("cannot use missing, the value of --{flag}:");
         files
             .check(&format!("--{flag}=missing"))

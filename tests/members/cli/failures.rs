@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raftlookupd::api::ClusterHealth;
 
+use crate::support::certificates::CertificateAuthority;
 use crate::support::cli::{
     program_command, run_cli, run_command, spawn_cli, spawn_line_reader, wait_for_output,
 };
@@ -226,10 +227,51 @@ fn an_unusable_token_file_is_refused_before_any_request_and_is_not_quoted() {
     let file = directory.path().join("token");
     let flag = format!("--token-file={}", file.display());
     let run = || run_cli(&[free_port()], &["topic", "delete", "orders", &flag]);
-    run().expect_stderr(1, "cannot read the token");
+    run().expect_stderr(
+        1,
+        &format!("the token's file: cannot read {}", file.display()),
+    );
     for content in ["", "hunter2\nhunter3"] {
         std::fs::write(&file, content).unwrap();
         let output = run().expect_stderr(1, "must contain one line with a token");
         assert!(!output.stderr.contains("hunter"), "{output:?}");
+    }
+}
+
+#[test]
+fn a_secret_in_place_of_a_commands_file_is_not_quoted() {
+    let secret = "s3cret".repeat(8);
+    let endpoints = format!("--endpoints=https://127.0.0.1:{}", free_port());
+    let directory = tempfile::tempdir().unwrap();
+    CertificateAuthority::new(directory.path(), "ca").issue("a");
+    for name in [
+        "token",
+        "ca",
+        "cert",
+        "key",
+        "nsqd-ca",
+        "nsqd-cert",
+        "nsqd-key",
+    ] {
+        let variable =
+            |name: &str| format!("RAFTLOOKUPD_{}_FILE", name.replace('-', "_").to_uppercase());
+        let command = || {
+            let mut command = program_command(&["queues", &endpoints]);
+            command
+                .current_dir(&directory)
+                .env(variable("ca"), "ca.pem");
+            for prefix in ["", "nsqd-"] {
+                command.env(variable(&format!("{prefix}cert")), "a.crt");
+                command.env(variable(&format!("{prefix}key")), "a.key");
+            }
+            command
+        };
+        for output in [
+            run_command(command().arg(format!("--{name}-file={secret}"))),
+            run_command(command().env(variable(name), &secret)),
+        ] {
+            let output = output.expect_stderr(1, "give a file's path");
+            assert!(!output.stderr.contains("s3cret"), "{output:?}");
+        }
     }
 }
