@@ -230,6 +230,10 @@ fn one_line_message(error: &clap::Error) -> String {
     let line = lines.next().unwrap_or_default();
     let line = line.strip_prefix("error: ").unwrap_or(line);
     let details = match error.kind() {
+        // A key begins with dashes, so clap takes it for a flag, and quotes it.
+        ErrorKind::UnknownArgument if line.contains("-----BEGIN") => {
+            return "an argument is the content of a PEM file: give the file's path".into();
+        }
         ErrorKind::MissingRequiredArgument | ErrorKind::InvalidValue => {
             lines.take_while(|line| !line.is_empty())
         }

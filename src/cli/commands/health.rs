@@ -25,6 +25,7 @@ use crate::error::{CliError, FailureKind};
 use crate::net::address::split_host_port;
 use crate::security::tls;
 use crate::text::escape::escape;
+use crate::text::secret_path::describe_read_error;
 use crate::text::user_file;
 
 /// Returns the flags of the member that a program starts with these arguments, if it starts one.
@@ -151,10 +152,8 @@ impl LocalMember {
     fn client_tls(&self, tls_args: &TlsArgs) -> Result<ClientConfig, String> {
         let read = |file: &Path| {
             user_file::read_again(file).map_err(|error| {
-                format!(
-                    "cannot read {}: {error}; use --cert-file and --key-file",
-                    file.display()
-                )
+                let reason = describe_read_error(file, &error);
+                format!("{reason}; use --cert-file and --key-file")
             })
         };
         let identity = match (tls_args.identity()?, &self.tls) {

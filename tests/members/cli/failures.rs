@@ -242,6 +242,14 @@ fn an_unusable_token_file_is_refused_before_any_request_and_is_not_quoted() {
 fn a_secret_in_place_of_a_commands_file_is_not_quoted() {
     let secret = "s3cret".repeat(8);
     let endpoints = format!("--endpoints=https://127.0.0.1:{}", free_port());
+    let key = format!("-----BEGIN PRIVATE KEY----- {secret}");
+    let output = run_command(&mut program_command(&[
+        "topics",
+        &endpoints,
+        "--key-file",
+        &key,
+    ]));
+    assert!(!output.expect_stderr(2, "PEM").stderr.contains("s3cret"));
     let directory = tempfile::tempdir().unwrap();
     CertificateAuthority::new(directory.path(), "ca").issue("a");
     for name in [
