@@ -23,7 +23,6 @@ pub(crate) mod tls;
 mod verifiers;
 mod x509;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use raftlookupd_raft::{ClusterSecret, Security as PeerSecurity, UnusableFiles};
@@ -35,7 +34,7 @@ use crate::config::{Config, TlsFiles};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::text::toml_file::explain_wrapped_secret;
-use crate::text::user_file::decode;
+use crate::text::user_file::{decode, decode_secret};
 use reload::{Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
@@ -68,7 +67,7 @@ impl InterfaceSecurity {
         if let Some(file) = &config.cluster_secret_file {
             let files = vec![("cluster-secret-file", file.clone())];
             let secret = security.watch(files, metrics, |contents, _| {
-                parse_cluster_secret(&first_file_text(contents)?)
+                parse_cluster_secret(&decode_secret(first_file(contents))?)
             })?;
             security.peers.secret = Some(secret);
         }
@@ -162,7 +161,7 @@ fn parse_cluster_secret(text: &str) -> ParseResult<ClusterSecret> {
 }
 
 fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseResult<AccessRules> {
-    let rules = AccessRules::parse(&first_file_text(contents)?)?;
+    let rules = AccessRules::parse(&decode(first_file(contents))?)?;
     let warning = "nsqds send no token, so they cannot read the channels of new topics, and can lose the \
                    first messages; add \"nsqd\" to anonymous in the auth file";
     let warning = (!rules.allows_anonymous(Scope::Nsqd)).then(|| warning.into());
@@ -172,8 +171,8 @@ fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseRes
     })
 }
 
-fn first_file_text(contents: &[Vec<u8>]) -> std::result::Result<Cow<'_, str>, String> {
-    decode(contents.first().map_or(&[], Vec::as_slice))
+fn first_file(contents: &[Vec<u8>]) -> &[u8] {
+    contents.first().map_or(&[], Vec::as_slice)
 }
 
 /// The flags for a certificate, its key and its CA file.

@@ -83,14 +83,22 @@ pub(crate) fn read_up_to(input: impl Read, max_mib: u64) -> io::Result<Vec<u8>> 
 /// Turns the content of a file into text. It is UTF-8, unless a byte order mark says that it is UTF-16, which Windows
 /// PowerShell writes. The mark is not part of the text, and so not of a cluster secret.
 pub(crate) fn decode(content: &[u8]) -> Result<Cow<'_, str>, String> {
+    decode_or_advise(content, "save the file as UTF-8")
+}
+
+/// Like [`decode`], for a secret or a token. No other encoding would make random bytes usable.
+pub(crate) fn decode_secret(content: &[u8]) -> Result<Cow<'_, str>, String> {
+    let advice = "it must be text, such as the output of `openssl rand -hex 32`, and not raw bytes";
+    decode_or_advise(content, advice)
+}
+
+fn decode_or_advise<'a>(content: &'a [u8], advice: &str) -> Result<Cow<'a, str>, String> {
     let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(content);
     if is_malformed {
         let before = text.split(char::REPLACEMENT_CHARACTER).next();
         let line = before.unwrap_or_default().split('\n').count();
         let name = encoding.name();
-        return Err(format!(
-            "line {line}: it is not valid {name}: save the file as UTF-8"
-        ));
+        return Err(format!("line {line}: it is not valid {name}: {advice}"));
     }
     Ok(text)
 }

@@ -200,7 +200,7 @@ fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
     let content = user_file::read(file).map_err(|error| {
         CliError::other(describe_read_error(file, &error)).context("the token's file")
     })?;
-    let text = user_file::decode(&content).map_err(|reason| {
+    let text = user_file::decode_secret(&content).map_err(|reason| {
         let file = file.display();
         CliError::other(format!("cannot read the token from {file}: {reason}"))
     })?;
@@ -208,11 +208,21 @@ fn read_header(file: &Path) -> Result<HeaderValue, CliError> {
 }
 
 fn invalid_token(source: impl std::fmt::Display, text: &str) -> CliError {
-    let mistake = explain_wrapped_secret(text).map(|mistake| format!("; {mistake}"));
+    let mistake = explain_wrapped_secret(text).unwrap_or_else(|| explain_invalid_token(text));
     CliError::other(format!(
-        "{source} must contain one line with a token{}",
-        mistake.unwrap_or_default()
+        "{source} must contain one line with a token; {mistake}"
     ))
+}
+
+/// Says why [`bearer_header`] has refused a text, without quoting it.
+fn explain_invalid_token(text: &str) -> String {
+    let numbered = text.trim_start_matches('\u{feff}').lines().zip(1..);
+    let mut lines = numbered.filter(|(line, _)| !line.trim().is_empty());
+    match (lines.next(), lines.next()) {
+        (None, _) => "it is empty".into(),
+        (Some((_, number)), None) => format!("line {number} has a space or a control character"),
+        (Some(_), Some((_, number))) => format!("line {number} has more text"),
+    }
 }
 
 fn bearer_header(token: &str) -> Option<HeaderValue> {
@@ -243,6 +253,24 @@ mod tests {
             let found = bearer_header(text);
             let found = found.as_ref().map(|value| value.to_str().unwrap());
             assert_eq!(found, expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_token_is_explained_by_its_line() {
+        for (text, expected) in [
+            (" \n", "it is empty"),
+            (
+                "\nBearer rlk_1\n",
+                "line 2 has a space or a control character",
+            ),
+            ("rlk_1\n\nrlk_2", "line 3 has more text"),
+        ] {
+            let error = invalid_token("file", text).reason;
+            assert!(
+                error.ends_with(expected) && !error.contains("rlk"),
+                "{error}"
+            );
         }
     }
 

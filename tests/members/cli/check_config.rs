@@ -151,6 +151,17 @@ fn every_file_is_read_and_parsed() {
 }
 
 #[test]
+fn a_secret_of_raw_bytes_gets_no_advice_about_encodings() {
+    let files = Files::new();
+    fs::write(files.dir.path().join("secret"), [0xf5; 48]).unwrap();
+    let output = files
+        .check("")
+        .expect_stderr(1, "line 1: ")
+        .expect_stderr(1, "not raw bytes");
+    assert!(!output.stderr.contains("save the file"), "{output:?}");
+}
+
+#[test]
 fn a_secret_in_a_code_fence_is_refused_without_quoting_it() {
     let (files, secret) = (Files::new(), "s3cret".repeat(8));
     files.write("secret", &format!("```text\n{secret}\n```\n"));
