@@ -38,14 +38,15 @@ impl ClusterSecret {
                 index + 1
             ));
         }
-        let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
-        if let Some(short) = lines.iter().position(|line| line.len() < MIN_SECRET_LEN) {
+        let is_short = |line: &str| (1..MIN_SECRET_LEN).contains(&line.len());
+        if let Some(index) = lines.clone().position(is_short) {
             return Err(format!(
-                "secret {} has fewer than {MIN_SECRET_LEN} characters: create one with \
-                 `openssl rand -hex 32`",
-                short + 1
+                "line {} has fewer than {MIN_SECRET_LEN} characters, and each line is a whole secret: \
+                 create one with `openssl rand -hex 32`",
+                index + 1
             ));
         }
+        let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
         let key = |line: &str| Key::new(HMAC_SHA256, line.as_bytes());
         match lines.as_slice() {
             [] => Err("it is empty: create a secret with `openssl rand -hex 32`".into()),

@@ -242,12 +242,13 @@ fn secret_files_are_parsed() {
 fn an_invalid_secret_file_is_refused_without_quoting_it() {
     let comment = "This file is managed by a tool, do not edit it";
     let comment_at = |line| format!("line {line} looks like a comment");
-    let too_short = |number| format!("secret {number} has fewer than 32 characters");
+    let too_short = |number| format!("line {number} has fewer than 32 characters");
     for (text, reason) in [
         (String::new(), "it is empty".into()),
         ("\n \n".into(), "it is empty".into()),
         ("password".into(), too_short(1)),
         (format!("{OLD_SECRET}\nhunter2"), too_short(2)),
+        (format!("{OLD_SECRET}\n\nhunter2"), too_short(3)),
         ([OLD_SECRET; 3].join("\n"), "it has 3 lines".into()),
         (format!("# {comment}\n{OLD_SECRET}"), comment_at(1)),
         (format!("{OLD_SECRET}\n\n  #{comment}"), comment_at(3)),
