@@ -283,3 +283,16 @@ fn a_secret_in_place_of_a_commands_file_is_not_quoted() {
         }
     }
 }
+
+/// serde_json 1.0.154 parses the string under this key as JSON, with a new limit for its nesting (RUSTSEC-2026-0650).
+#[test]
+fn nesting_that_is_hidden_in_strings_does_not_abort_a_command() {
+    let (open, close) = ("[".repeat(120), "]".repeat(120));
+    let nested = (0..400).fold("1".to_string(), |inner, _| {
+        let inner = inner.replace('\\', "\\u005c").replace('"', "\\u0022");
+        format!(r#"{{"$serde_json::private::RawValue":"{open}{inner}{close}"}}"#)
+    });
+    let body = format!(r#"{{"topics":["orders"],"more":{nested}}}"#);
+    let port = mock_http::serve(move |_, _| (200, body.clone()));
+    run_cli(&[port], &["topics"]).expect_stderr(3, "is not a valid lookupd response");
+}
