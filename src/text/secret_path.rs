@@ -50,6 +50,27 @@ pub(crate) fn show_value<'a>(name: &str, value: &'a OsStr) -> &'a OsStr {
     value
 }
 
+/// A member's flags for a message, with [`HIDDEN`] for each value that may be a secret.
+pub(crate) fn show_args(args: &[String]) -> Vec<String> {
+    let show = |name, value: &str| {
+        show_value(name, value.as_ref())
+            .to_string_lossy()
+            .into_owned()
+    };
+    let previous = std::iter::once("").chain(args.iter().map(String::as_str));
+    let is_flag_without_value = |arg: &str| arg.starts_with('-') && !arg.contains('=');
+    let shown = previous.zip(args).map(|(previous, arg)| {
+        if is_flag_without_value(previous) && is_secret_setting(previous) {
+            return show(previous, arg);
+        }
+        arg.split_once('=').map_or_else(
+            || arg.clone(),
+            |(name, value)| format!("{name}={}", show(name, value)),
+        )
+    });
+    shown.collect()
+}
+
 /// Describes a failure to read a file with credentials.
 pub(crate) fn describe_read_error(path: &Path, error: &io::Error) -> String {
     if may_be_secret(path) {
@@ -77,6 +98,15 @@ fn may_be_secret(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_secrets_are_hidden_in_a_command_line() {
+        let line = |secret| {
+            let line = format!("--name=N1 --tls-key={secret} -auth-file {secret} --tls-cert a.crt");
+            Vec::from_iter(line.split(' ').map(String::from))
+        };
+        assert_eq!(show_args(&line("k3Zq8Jw=")), line(HIDDEN));
+    }
 
     #[test]
     fn only_what_is_recognized_as_a_path_is_quoted() {

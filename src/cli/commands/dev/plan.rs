@@ -1,4 +1,5 @@
-//! Determines the processes to start and their flags, and describes them to the user. PURE.
+//! Determines the processes to start and their flags, and describes them to the user. PURE, except that a start command
+//! looks for the files that it names.
 
 use std::path::PathBuf;
 
@@ -6,6 +7,7 @@ use super::certs::DevCredentials;
 use crate::cli::commands::dev::{DevCommand, HOST};
 use crate::cli::output::shell_quote;
 use crate::error::CliError;
+use crate::text::secret_path::show_args;
 
 /// Distance between the ports of two members.
 const PORT_STRIDE: u16 = 100;
@@ -126,7 +128,7 @@ impl ClusterPlan {
 
     /// The command that starts a member by hand, from any directory.
     pub(super) fn start_command(&self, member: &MemberSpec) -> String {
-        let mut args = self.flags_for(member);
+        let mut args = show_args(&self.flags_for(member));
         args.insert(0, self.program.display().to_string());
         args.iter()
             .map(|arg| shell_quote(arg))
