@@ -194,13 +194,12 @@ impl Report {
                 "These data paths belong to different clusters and cannot be compared.\n".into()
             }
             Some(path) => {
-                let newer_members = self.unseen_newer_members();
-                if !newer_members.is_empty() {
+                let older_copies = self.describe_older_copies();
+                if !older_copies.is_empty() {
                     return format!(
-                        "{path} is an older copy, according to {}. Run this command on the data of those members too, and \
-                         create the new cluster from the newest log. Use --force-new-cluster here only if their data is \
-                         lost, because acknowledged changes may be missing.\n",
-                        newer_members.join(" and ")
+                        "{older_copies}Run this command on the data of those members too, and create the new cluster from \
+                         the newest log. Use --force-new-cluster on {path} only if their data is lost, because \
+                         acknowledged changes may be missing.\n"
                     );
                 }
                 let newest = match self.data_paths.len() {
@@ -215,16 +214,18 @@ impl Report {
         }
     }
 
-    /// The members that have reported the newest data path as an older copy, and whose own data is not among these.
-    fn unseen_newer_members(&self) -> Vec<&str> {
-        let reports = || self.data_paths.iter();
-        let newest = reports().filter(|report| Some(&report.data_path) == self.newest.as_ref());
-        let newer = newest
-            .flat_map(|report| &report.newer_members)
-            .map(String::as_str);
-        newer
-            .filter(|name| reports().all(|report| report.name != *name))
-            .collect()
+    /// Names the members that have reported a data path as an older copy, and whose own data is not among these. Every
+    /// data path counts, because the one with the newest log can lack the same changes without having been told.
+    fn describe_older_copies(&self) -> String {
+        let is_unseen = |name: &&str| self.data_paths.iter().all(|report| report.name != *name);
+        let describe = |report: &DataPathReport| {
+            let newer = report.newer_members.iter().map(String::as_str);
+            let unseen = Vec::from_iter(newer.filter(is_unseen)).join(" and ");
+            let path = &report.data_path;
+            (!unseen.is_empty())
+                .then(|| format!("{path} is an older copy, according to {unseen}. "))
+        };
+        self.data_paths.iter().filter_map(describe).collect()
     }
 
     /// What to do after `--force-new-cluster`.
@@ -378,6 +379,23 @@ mod tests {
         restored_too.name = "b".into();
         let advice = Report::new(&[copy, restored_too]).advice();
         assert!(advice.starts_with("/a has the newest log."), "{advice}");
+    }
+
+    #[test]
+    fn newer_data_is_named_also_if_only_an_older_data_path_knows_of_it() {
+        let named = |name: &str, last| DataPathInfo {
+            name: name.into(),
+            ..contents(&format!("/{name}"), "7", last)
+        };
+        let mut all = vec![named("a", (3, 5)), named("b", (3, 7))];
+        all[0].newer_members = vec!["c".into()];
+        let advice = Report::new(&all).advice();
+        assert!(advice.starts_with("/a is an older copy, according to c."));
+        assert!(advice.contains("on /b only if"), "{advice}");
+        assert!(!advice.contains("--data-path="), "{advice}");
+        all.push(named("c", (3, 9)));
+        let advice = Report::new(&all).advice();
+        assert!(advice.starts_with("/c has the newest log."), "{advice}");
     }
 
     #[test]
