@@ -231,7 +231,7 @@ async fn transfer_leader(
 }
 
 async fn add(client: &ClusterClient, output: OutputFormat, args: &AddArgs) -> Result<(), CliError> {
-    let (response, instructions) = announce(client, &args.name, &args.address).await?;
+    let (response, instructions) = announce(client, &args.name, &args.address, None).await?;
     let label = member_label(&response.body);
     let mut text = format!("{label} may join: {instructions}\n");
     if args.wait {
@@ -250,6 +250,7 @@ async fn announce(
     client: &ClusterClient,
     name: &str,
     address: &str,
+    replaced: Option<&str>,
 ) -> Result<(WithJson<ChangedMember>, String), CliError> {
     let before = members_before_change(client).await;
     if let Some(warning) = client_port_warning(&before, address) {
@@ -259,7 +260,7 @@ async fn announce(
     if had_address(&before, response.body.id, address) {
         print_note(&format!("{name} was already announced with this address"));
     }
-    match start_instructions(client, name, address).await {
+    match start_instructions(client, name, address, replaced).await {
         Ok(instructions) => Ok((response, instructions)),
         // The announcement needs only the scope `cluster`, but listing the other members needs `read`.
         Err(error) if error.kind == FailureKind::AccessDenied => {
@@ -291,7 +292,7 @@ async fn replace(
             let reason = old.describe_refused_replacement(address);
             return Err(CliError::new(FailureKind::Refused, reason));
         }
-        let instructions = start_instructions(client, name, address).await?;
+        let instructions = start_instructions(client, name, address, None).await?;
         print_note(&format!("{name} may join: {instructions}"));
         ExpectedMember::ReplacementOf(old.id)
     } else if let Some(existing) = members.find_newest(name, 0)
@@ -301,7 +302,7 @@ async fn replace(
         // The new member joined during an earlier run of this command, which was interrupted.
         ExpectedMember::Announced(existing.id)
     } else {
-        let (result, instructions) = announce(client, name, address).await?;
+        let (result, instructions) = announce(client, name, address, Some(&old.name)).await?;
         let label = member_label(&result.body);
         print_note(&format!("{label} may join: {instructions}"));
         ExpectedMember::Announced(result.body.id)
@@ -361,13 +362,14 @@ async fn start_instructions(
     client: &ClusterClient,
     name: &str,
     address: &str,
+    replaced: Option<&str>,
 ) -> Result<String, CliError> {
     let started = Instant::now();
     loop {
         let members = client.members().await?.body;
         let has_address = |member: &Member| member.dialable_address().is_some();
         if members.members.iter().all(has_address) || started.elapsed() > PEER_ADDRESS_TIMEOUT {
-            return Ok(members.start_instructions(name, address));
+            return Ok(members.start_instructions(name, address, replaced));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -131,8 +131,13 @@ impl Members {
     }
 
     /// How to start another member, or one of these at a new address. A complete command cannot be given, because
-    /// members do not report most of their settings.
-    pub(super) fn start_instructions(&self, name: &str, address: &str) -> String {
+    /// members do not report most of their settings. `replaced` is a member of another name that is going to be removed.
+    pub(super) fn start_instructions(
+        &self,
+        name: &str,
+        address: &str,
+        replaced: Option<&str>,
+    ) -> String {
         let is_replacement = self
             .members
             .iter()
@@ -142,7 +147,7 @@ impl Members {
             .strip_suffix(&format!(":{DEFAULT_PEER_PORT}"))
             .unwrap_or(address);
         let entry = shell_quote(&format!("{name}={host}"));
-        let settings = self.own_settings(name, address).join("\n  ");
+        let settings = self.own_settings(name, address, replaced).join("\n  ");
         let mut text = format!(
             "{START_ADVICE}.\n\
              If raftlookupd init made the cluster, this writes the member's files, unless you already have them:\n\n  \
@@ -159,11 +164,16 @@ impl Members {
     }
 
     /// The lines of a configuration file in which a new member differs from the other members.
-    fn own_settings(&self, name: &str, address: &str) -> Vec<String> {
-        // Without an entry for the only existing member, the new member would form a cluster of its own.
+    fn own_settings(&self, name: &str, address: &str, replaced: Option<&str>) -> Vec<String> {
+        // Without an entry for the only existing voter, the new member would form a cluster of its own.
+        let omitted = replaced.filter(|replaced| {
+            let stays = |member: &Member| member.role == Role::Voter && member.name != *replaced;
+            self.members.iter().any(stays)
+        });
         let mut list: BTreeMap<&str, &str> = self
             .members
             .iter()
+            .filter(|member| Some(&*member.name) != omitted)
             .map(|member| {
                 (
                     &*member.name,
@@ -364,7 +374,7 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
         let mut members = members("a leader 0");
         members.members[0].peer_address = "127.0.0.1:0".into();
         assert!(table(&members, &[]).contains("\n1   a     -        leader"));
-        let text = members.start_instructions("b", "b:4162");
+        let text = members.start_instructions("b", "b:4162", None);
         assert!(text.contains("a=HOST:PORT,b=b:4162"), "{text}");
     }
 
@@ -380,15 +390,15 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
     #[test]
     fn a_new_member_changes_only_its_own_settings() {
         let members = members("a leader 0, b voter 12, c announced");
-        let added = members.start_instructions("c", "host3:4162");
+        let added = members.start_instructions("c", "host3:4162", None);
         assert!(added.contains(" --add c=host3\n"), "{added}");
-        let replaced = members.start_instructions("b", "[fd00::7]:5162");
+        let replaced = members.start_instructions("b", "[fd00::7]:5162", None);
         assert!(
             replaced.contains(" --replace 'b=[fd00::7]:5162'\n"),
             "{replaced}"
         );
         assert_eq!(
-            members.own_settings("b", "[fd00::7]:5162"),
+            members.own_settings("b", "[fd00::7]:5162", None),
             [
                 r#"name = "b""#,
                 r#"broadcast_address = "fd00::7""#,
@@ -397,6 +407,18 @@ ID  NAME  ADDRESS  ROLE     STATE        BEHIND  HEARD          VERSION
                 r#"initial_cluster = "a=a:4162,b=[fd00::7]:5162,c=c:4162""#
             ]
         );
+    }
+
+    #[test]
+    fn the_list_omits_a_replaced_member_unless_it_is_the_only_voter() {
+        for (all, list) in [
+            ("a leader 0, b voter 0, c announced", "b=b:4162,c=c:4162"),
+            ("a leader 0, c announced", "a=a:4162,c=c:4162"),
+        ] {
+            let text = members(all).start_instructions("c", "c:4162", Some("a"));
+            let line = format!("initial_cluster = {list:?}");
+            assert!(text.contains(&line), "{text}");
+        }
     }
 
     #[test]
