@@ -323,7 +323,15 @@ impl Deletion<'_> {
             return Err(format!("by now, deleting {harm}, which requires --force").into());
         }
         match client.delete(self.topic, self.channel).await {
-            Err(NsqdError::NotFound) => return Ok(Deleted::Nothing),
+            // nsqds after 1.3.0 also respond in this way if the deletion has failed, as on a read-only disk.
+            Err(NsqdError::NotFound) => {
+                if self.has_name(&client.stats(Some(self.topic)).await?) {
+                    return Err(NsqdError::Other(
+                        "it has responded to the deletion with 404, but still has the name: see its log".into(),
+                    ));
+                }
+                return Ok(Deleted::Nothing);
+            }
             deleted => deleted?,
         }
         // nsqd does not store ephemeral names.

@@ -396,6 +396,31 @@ fn a_name_is_not_hidden_on_an_nsqd_that_cannot_be_asked() {
 }
 
 #[test]
+fn a_deletion_that_gets_404_counts_only_if_the_name_is_gone() {
+    let (member, _) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/old"]);
+    let not_found = || (404, r#"{"message":"CHANNEL_NOT_FOUND"}"#.to_string());
+    nsqd.intercept(move |path, _| path.ends_with("/delete").then(not_found));
+    for command in [DELETE, "topic delete orders --on-nsqds"] {
+        member
+            .cli(command)
+            .expect_stdout(1, "left: 1")
+            .expect_stderr(1, "404, but still has the name");
+        assert_eq!(channels(&member), "a old ");
+    }
+
+    // Somebody else has deleted the channel a moment earlier.
+    nsqd.intercept(move |path, state| {
+        (path == "/channel/delete").then(|| {
+            state.change(path);
+            not_found()
+        })
+    });
+    member.cli(DELETE).expect_stdout(0, "left: 0");
+    assert_eq!(channels(&member), "a ");
+}
+
+#[test]
 fn names_that_are_gone_from_the_registry_are_found_on_the_nsqds() {
     let (member, _) = start();
     let [nsqd, _other] = [&["orders/old", "orders_old/old"][..], &["orders/a"]]
