@@ -234,9 +234,9 @@ Example:
     Create(TopicArgs),
     /// Deletes a topic from the registry, with all its channels
     ///
-    /// Without --on-nsqds, nsqds keep the topic, and register it again when they reconnect. With that flag, the command
-    /// first asks all nsqds, and refuses with exit status 6 if the topic has messages or consumers, or if one of its nsqds
-    /// cannot be asked.
+    /// Without --on-nsqds, nsqds keep the topic, and register it again only when they reconnect, so the command refuses
+    /// with exit status 6 if the topic is declared and an nsqd has it. With that flag, the command first asks all nsqds,
+    /// and refuses if the topic has messages or consumers, or if one of its nsqds cannot be asked.
     #[command(after_help = "\
 Example:
   raftlookupd topic delete orders --on-nsqds")]
@@ -276,8 +276,9 @@ Example:
     },
     /// Deletes a channel from the registry
     ///
-    /// Without --on-nsqds, nsqds keep the channel, and register it again when they reconnect. With that flag, the command
-    /// first asks all nsqds, and refuses with exit status 6 if the channel has messages or consumers.
+    /// Without --on-nsqds, nsqds keep the channel, and register it again only when they reconnect, so the command refuses
+    /// with exit status 6 if the channel is declared and an nsqd has it. With that flag, the command first asks all nsqds,
+    /// and refuses if the channel has messages or consumers.
     #[command(after_help = "\
 Example:
   raftlookupd channel delete orders billing --on-nsqds")]

@@ -188,22 +188,26 @@ pub(crate) async fn warn_of_spreading(fleet: &Fleet<'_>, existing: &Names) -> Re
     Ok(())
 }
 
-/// The warning for a deletion from the registry. Call it beforehand, because the deletion removes the evidence.
-pub(crate) async fn deletion_warning(
+/// Says which nsqds have a name; `None` if none has it. Call it before a deletion, which removes the evidence.
+pub(crate) async fn describe_holders_of(
     cluster: &ClusterClient,
     topic: &str,
     channel: Option<&str>,
 ) -> Option<String> {
-    let nsqds = describe_holders(count_holders(cluster, topic, channel).await)?;
+    describe_holders(count_holders(cluster, topic, channel).await)
+}
+
+/// Warns that a name that was deleted from the registry remains on these nsqds.
+pub(crate) fn warn_of_holders(topic: &str, channel: Option<&str>, nsqds: &str) {
     let effect = channel.map_or(
         "new consumers no longer find its messages",
         |_| "it keeps collecting messages",
     );
-    Some(format!(
+    print_note(&format!(
         "warning: {} remains on {nsqds}, where {effect}, and returns to the registry when an nsqd reconnects\n  \
          To delete it there, run the command again with --on-nsqds.",
         format_name(topic, channel)
-    ))
+    ));
 }
 
 /// Returns `None` only if it is known that no nsqd has the name.
@@ -296,7 +300,10 @@ pub(crate) fn warn_of_missing(pins: &[PinnedName]) {
             "warning: the set {set} declares {problem}"
         )));
     }
-    print_note("to restore the name, run raftlookupd apply FILE --on-nsqds");
+    print_note(&format!(
+        "to restore the name, run raftlookupd apply FILE --on-nsqds, and then make each nsqd that has kept the name \
+         reconnect\n  {RECONNECT_ADVICE}"
+    ));
     print_note(
         "if the deletion is intended, remove the name from the set's file, and run raftlookupd apply FILE --prune",
     );

@@ -396,6 +396,45 @@ fn a_name_is_not_hidden_on_an_nsqd_that_cannot_be_asked() {
 }
 
 #[test]
+fn a_declared_name_that_an_nsqd_has_leaves_the_registry_only_with_force() {
+    let (member, apply) = start();
+    let nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/old", "mails/a"]);
+    member.cli(&apply).expect_code(0);
+    for command in [
+        "topic delete orders",
+        "topic delete orders --dry-run",
+        "channel delete orders a",
+    ] {
+        member
+            .cli(command)
+            .expect_stderr(6, "the set shop declares orders")
+            .expect_stderr(6, "--force");
+    }
+    assert_eq!(channels(&member), "a b old ");
+    member.wait_until_lists("orders", &["127.0.0.1"]);
+
+    // These names are on no nsqd, not declared, or only pinned.
+    member.cli("topic pin mails").expect_code(0);
+    for command in [
+        "channel delete orders b",
+        "channel delete orders old",
+        "topic delete mails",
+    ] {
+        member.cli(command).expect_stdout(0, "deleted");
+    }
+
+    member
+        .cli("topic delete orders --force")
+        .expect_stderr(0, "apply FILE --on-nsqds, and then make each nsqd")
+        .expect_stderr(0, "restart the nsqd");
+    assert_eq!(channels(&member), "");
+    assert!(!nsqd.was_changed());
+    member.cli(&format!("{apply} --on-nsqds")).expect_code(0);
+    nsqd.reconnect(&member);
+    member.wait_until_lists("orders", &["127.0.0.1"]);
+}
+
+#[test]
 fn a_deletion_that_gets_404_counts_only_if_the_name_is_gone() {
     let (member, _) = start();
     let nsqd = ImitatedNsqd::start(&member, &["orders/a", "orders/old"]);

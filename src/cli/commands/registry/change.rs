@@ -8,12 +8,14 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::values::is_ephemeral;
 use serde_json::{Value, json};
 
-use crate::api::PinnedNames;
+use crate::api::{PinnedName, PinnedNames};
 use crate::cli::client::ClusterClient;
-use crate::cli::fleet::comparison::group_names;
+use crate::cli::fleet::comparison::{format_name, group_names};
+use crate::cli::fleet::hints::RETIREMENT_GUIDE;
 use crate::cli::fleet::{Deletion, Fleet, OnNsqdsArgs, hints};
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::error::{CliError, FailureKind};
+use crate::text::escape::escape;
 
 /// The end of the help of both commands.
 pub(super) const JSON_HELP: &str = "\
@@ -32,8 +34,9 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// With --on-nsqds: delete even if that destroys messages, consumers are connected, or an nsqd cannot be asked
-    #[arg(long, requires = "on_nsqds")]
+    /// With --on-nsqds: delete even if that destroys messages, consumers are connected, or an nsqd cannot be asked.
+    /// Without it: delete a declared name although nsqds have it
+    #[arg(long)]
     force: bool,
     #[command(flatten)]
     change_args: ChangeArgs,
@@ -198,11 +201,18 @@ impl Change {
                     "there is no such channel",
                 ));
             }
-            let warning = hints::deletion_warning(client, topic, channel).await;
+            let holders = hints::describe_holders_of(client, topic, channel).await;
+            if let Some(holders) = &holders
+                && !self.is_forced
+            {
+                refuse_if_declared(client, topic, channel, holders).await?;
+            }
             self.send(client).await?;
             let (json, text) = self.result(existed);
             let printed = print_result(output, &json, &text);
-            warning.iter().for_each(|warning| print_note(warning));
+            if let Some(holders) = &holders {
+                hints::warn_of_holders(topic, channel, holders);
+            }
             printed
         };
         warn_if_declared(client, topic, channel, self.args.dry_run).await;
@@ -288,6 +298,36 @@ impl Change {
     }
 }
 
+/// Whether a deletion removes the name of this pin.
+fn is_deleted_with(pin: &PinnedName, topic: &str, channel: Option<&str>) -> bool {
+    pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
+}
+
+/// Refuses to delete a declared name from the registry alone, because `apply` cannot undo that: only its next connection
+/// lists an nsqd again. A failed read is ignored, because a token may allow the deletion but no reads.
+async fn refuse_if_declared(
+    client: &ClusterClient,
+    topic: &str,
+    channel: Option<&str>,
+    holders: &str,
+) -> Result<(), CliError> {
+    // During an election, a stale list is better than none.
+    let pins = client.pins().await.unwrap_or_default();
+    let mut deleted = pins
+        .iter()
+        .filter(|pin| is_deleted_with(pin, topic, channel));
+    let Some(set) = deleted.find_map(|pin| pin.set.as_deref()) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "nothing was changed, because the set {} declares {}, which would remain on {holders}, unlisted until the nsqd reconnects\n\
+         to delete it everywhere, see {RETIREMENT_GUIDE}; to delete it only from the registry, add --force",
+        escape(set),
+        format_name(topic, channel)
+    );
+    Err(CliError::new(FailureKind::Refused, reason))
+}
+
 /// Warns if a deletion has removed declared names. A failed read is ignored, because the deletion has succeeded, and
 /// its token may lack the read scope.
 async fn warn_if_declared(
@@ -297,9 +337,7 @@ async fn warn_if_declared(
     is_dry_run: bool,
 ) {
     if let Ok(PinnedNames { mut pinned }) = client.current_pins().await {
-        pinned.retain(|pin| {
-            pin.topic == topic && (channel.is_none() || pin.channel.as_deref() == channel)
-        });
+        pinned.retain(|pin| is_deleted_with(pin, topic, channel));
         if !is_dry_run {
             hints::warn_of_missing(&pinned);
         } else if let Some(set) = pinned.iter().find_map(|pin| pin.set.as_ref()) {
