@@ -357,13 +357,18 @@ impl ClusterClient {
 
     /// Tells the user when responses become stale.
     async fn warn_if_stale(&self, endpoint: &Address, freshness: Freshness) {
-        let Freshness::Stale(time) = freshness else {
+        if matches!(freshness, Freshness::Current | Freshness::NoQuorum) {
             self.has_warned_stale.set(false);
             return;
-        };
+        }
         if !self.warns_if_stale || self.has_warned_stale.replace(true) {
             return;
         }
+        let Freshness::Stale(time) = freshness else {
+            return print_note(&format!(
+                "stale: {endpoint} has no registry yet, and knows only what its connected nsqds have registered"
+            ));
+        };
         let health = self.health_of(endpoint).await.unwrap_or_default();
         let time = human_duration(time);
         let problems = health.complaints.join("; ");

@@ -81,7 +81,7 @@ pub(super) struct RegistryRead<S = NodeHandle> {
     freshness: RegistryFreshness,
     query_context: QueryContext,
     consistency: Consistency,
-    /// Set if the registry may miss changes from up to this long ago.
+    /// Set if the registry may miss changes from up to this long ago. A missing registry has no age.
     staleness: Option<Duration>,
 }
 
@@ -155,15 +155,14 @@ pub(super) fn begin_read_without_registry(
     if state.node.borrow().is_some() || consistency == Consistency::Linearizable {
         return None;
     }
-    let waited = state.startup.elapsed();
-    (waited >= NO_REGISTRY_DELAY).then(|| {
+    (state.startup.elapsed() >= NO_REGISTRY_DELAY).then(|| {
         consistency.record_read(state, true);
         RegistryRead {
             source: NoRegistry,
             freshness: RegistryFreshness::Missing,
             query_context: state.query_context(unix_millis()),
             consistency,
-            staleness: Some(waited),
+            staleness: None,
         }
     })
 }
@@ -328,13 +327,17 @@ impl<S: RegistrySource + Clone + Send + Sync + 'static> RegistryRead<S> {
         has_pending: bool,
     ) -> ApiResponse {
         let response = response.unwrap_or_else(ApiResponse::from);
-        match (self.staleness, self.consistency) {
-            (Some(staleness), Consistency::Stale) => {
-                response.mark_stale(StaleReason::Requested, staleness)
+        let reason = match self.consistency {
+            Consistency::Stale => StaleReason::Requested,
+            Consistency::Default | Consistency::Linearizable => StaleReason::NoQuorum,
+        };
+        match self.staleness {
+            Some(staleness) => response.mark_stale(reason, staleness),
+            None if self.freshness == RegistryFreshness::Missing => {
+                response.mark_stale_without_age(reason)
             }
-            (Some(staleness), _) => response.mark_stale(StaleReason::NoQuorum, staleness),
-            (None, _) if has_pending => response.mark_stale(StaleReason::Pending, Duration::ZERO),
-            (None, _) => response,
+            None if has_pending => response.mark_stale(StaleReason::Pending, Duration::ZERO),
+            None => response,
         }
     }
 }

@@ -177,6 +177,13 @@ impl ApiResponse {
 
     /// Marks a response that may miss the changes of the last `staleness`, or contains uncommitted changes.
     pub(super) fn mark_stale(self, reason: StaleReason, staleness: Duration) -> ApiResponse {
+        let millis = HeaderValue::from(staleness.as_millis() as u64);
+        self.mark_stale_without_age(reason)
+            .with_header(STALENESS_HEADER, millis)
+    }
+
+    /// Marks a response that may miss changes of any age.
+    pub(super) fn mark_stale_without_age(self, reason: StaleReason) -> ApiResponse {
         let reason = match reason {
             StaleReason::NoQuorum => "no-quorum",
             StaleReason::Requested => "requested",
@@ -184,10 +191,6 @@ impl ApiResponse {
         };
         self.with_header(CONSISTENCY_HEADER, HeaderValue::from_static("stale"))
             .with_header(STALE_REASON_HEADER, HeaderValue::from_static(reason))
-            .with_header(
-                STALENESS_HEADER,
-                HeaderValue::from(staleness.as_millis() as u64),
-            )
     }
 
     /// Collects and hashes the body of a JSON response. The body is already built, so this does not wait.

@@ -33,6 +33,8 @@ pub(super) enum Freshness {
     Current,
     /// The member has no quorum, and may have missed the changes of this period.
     Stale(Duration),
+    /// The member has no registry, and knows only what its connected nsqds have registered.
+    NoRegistry,
     /// The member has no quorum, and says so in the body of its response.
     NoQuorum,
 }
@@ -62,7 +64,7 @@ pub(super) fn interpret<T>(
     };
     Ok(EndpointResponse {
         content: Ok(content),
-        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+        freshness: staleness(&response.headers).unwrap_or(freshness),
     })
 }
 
@@ -114,7 +116,7 @@ pub(super) fn interpret_error<T>(
     };
     Ok(EndpointResponse {
         content: Err(error),
-        freshness: staleness(&response.headers).map_or(freshness, Freshness::Stale),
+        freshness: staleness(&response.headers).unwrap_or(freshness),
     })
 }
 
@@ -186,14 +188,15 @@ pub(super) fn unknown_if_lost(error: CliError, earlier: &[CliError]) -> CliError
 }
 
 /// How old a response is that no quorum has confirmed.
-fn staleness(headers: &HeaderMap) -> Option<Duration> {
+fn staleness(headers: &HeaderMap) -> Option<Freshness> {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     // The member has a quorum, and the response only adds registrations that are not committed yet.
-    if header("x-raftlookupd-stale-reason") == Some("pending") {
+    if header("x-raftlookupd-stale-reason")? == "pending" {
         return None;
     }
-    let millis = header("x-raftlookupd-staleness-ms")?.parse().ok()?;
-    Some(Duration::from_millis(millis))
+    let millis = header("x-raftlookupd-staleness-ms").and_then(|millis| millis.parse().ok());
+    let age = millis.map(Duration::from_millis);
+    Some(age.map_or(Freshness::NoRegistry, Freshness::Stale))
 }
 
 /// Responses under /cluster name the leader, unless the member knows none that has a quorum.
@@ -316,7 +319,7 @@ mod tests {
     fn pending_registrations_do_not_count_as_staleness() {
         for (reason, expected) in [
             ("pending", None),
-            ("no-quorum", Some(Duration::from_secs(2))),
+            ("no-quorum", Some(Freshness::Stale(Duration::from_secs(2)))),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert("x-raftlookupd-staleness-ms", 2000.into());

@@ -209,6 +209,34 @@ fn a_member_without_a_registry_lists_its_nsqds_but_never_an_empty_list() {
 }
 
 #[test]
+fn commands_prefer_any_registry_to_a_member_without_one() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.members[0].post_ok("/topic/create?topic=invoices");
+    cluster.members[1].kill();
+    let survivor = &cluster.members[0];
+    wait_until("the registry is older than the empty member", || {
+        let status = survivor.get_with_retry("/cluster/status").json();
+        status["staleness_ms"].as_u64().unwrap() > 2_000
+    });
+    let mut unformed = Cluster::prepare(3, &[]);
+    let empty = &mut unformed.members[0];
+    empty.start();
+    wait_until("the member listens", || empty.get("/ping").is_some());
+    let mut nsqd = empty.connect_nsqd("new");
+    nsqd.register("orders", "audit").unwrap();
+    empty.wait_until_lists("orders", &["new"]);
+
+    let response = empty.get("/topics").unwrap();
+    assert!(response.header("X-Raftlookupd-Consistency").is_some());
+    assert_eq!(response.header("X-Raftlookupd-Staleness-Ms"), None);
+    let ports = [empty.http_port, survivor.http_port];
+    let output = run_cli(&ports, &["topics"]).expect_stderr(0, "stale: ");
+    assert_eq!(output.stdout, "invoices\n");
+    let output = empty.cli("topics").expect_stderr(0, "has no registry yet");
+    assert_eq!(output.stdout, "orders\n");
+}
+
+#[test]
 fn a_member_that_restarts_on_a_full_disk_serves_its_registry_and_its_nsqds() {
     let mut cluster = Cluster::start(3, &[]);
     let _old = cluster.members[0].register_nsqd("old", "orders", "billing");

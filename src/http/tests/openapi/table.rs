@@ -231,7 +231,7 @@ pub(super) const HEADERS: [(&str, &str); 15] = [
     ),
     (
         STALE_HEADERS[1],
-        "How far behind the cluster the response may be, in milliseconds.",
+        "How far behind the cluster the response may be, in milliseconds. Absent if the member has no registry yet.",
     ),
     (
         INDEX_HEADER,
