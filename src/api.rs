@@ -633,6 +633,8 @@ pub struct Member {
     pub peer_address: String,
     /// The address at which nsqds reach this member. `null` until the member has reported it.
     pub tcp_address: Option<String>,
+    /// The HTTP address that the member advertises to nsqds. `null` until the member has reported it.
+    pub http_address: Option<String>,
     /// `voter`, `learner`, or `announced` for a member that was added but has not joined yet.
     #[cfg_attr(test, schemars(with = "String"))]
     pub role: Role,

@@ -192,12 +192,11 @@ impl Member {
             tasks.spawn(repair.clone().run());
             repair
         });
-        let broadcast_check = Arc::new(BroadcastCheck::new(join_host_port(
-            config.broadcast_address(),
-            http_port,
-        )));
+        let http_address = join_host_port(config.broadcast_address(), http_port);
+        let broadcast_check = Arc::new(BroadcastCheck::new(http_address.clone()));
         let settings_exchange = SettingsExchange::new(
             &config,
+            http_address,
             security.auth.clone(),
             metrics.clone(),
             repair.clone(),

@@ -1,5 +1,5 @@
-//! Reports this member's settings, the expiries of its certificates and the state of its repairs to the other members,
-//! and logs when their security settings differ.
+//! Reports this member's settings, its HTTP address, the expiries of its certificates and the state of its repairs to the
+//! other members, and logs when their security settings differ.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use crate::auth::AuthFile;
 use crate::config::Config;
 use crate::config::security::{compare, from_access_rules, from_config};
 use crate::metrics::Metrics;
+use crate::net::http_addresses::http_address_setting;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::repair::ChannelRepair;
 use crate::nsqd::repair::warnings::repair_setting;
@@ -23,6 +24,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct SettingsExchange {
     flags: Vec<CommonSetting>,
+    http_address: String,
     auth: Option<Arc<AuthFile>>,
     /// Has the expiries of the certificates in use.
     metrics: Arc<Metrics>,
@@ -33,6 +35,7 @@ pub(super) struct SettingsExchange {
 impl SettingsExchange {
     pub(super) fn new(
         config: &Config,
+        http_address: String,
         auth: Option<Arc<AuthFile>>,
         metrics: Arc<Metrics>,
         repair: Option<Arc<ChannelRepair>>,
@@ -40,6 +43,7 @@ impl SettingsExchange {
     ) -> SettingsExchange {
         SettingsExchange {
             flags: from_config(config),
+            http_address,
             auth,
             metrics,
             repair,
@@ -60,9 +64,10 @@ impl SettingsExchange {
                 .as_ref()
                 .map(|repair| repair.count_unreachable()),
         );
+        let address = http_address_setting(node.member_id(), &self.http_address);
         node.report_settings(
             settings
-                .chain([repairs, self.broadcast_check.setting()])
+                .chain([repairs, address, self.broadcast_check.setting()])
                 .collect(),
         );
     }

@@ -18,6 +18,7 @@ use crate::http::query::QueryParams;
 use crate::http::response::ApiResponse;
 use crate::http::{AppState, SharedState};
 use crate::net::address::check_host_port;
+use crate::net::http_addresses::find_http_address;
 
 /// The same limit as in the handshake between members.
 const MAX_MEMBER_NAME_LEN: usize = 255;
@@ -43,6 +44,7 @@ pub(in crate::http) async fn members(
         // This member has just joined, and learns the membership from the log.
         return Err(HttpError::Loading(None));
     }
+    let settings = node.settings_by_member();
     let members = status.members.into_iter().map(|member| Member {
         id: member.id,
         role: Role::from_flags(member.has_joined, member.is_voter),
@@ -56,12 +58,13 @@ pub(in crate::http) async fn members(
         name: member.name,
         peer_address: member.peer_address,
         tcp_address: member.tcp_address,
+        http_address: find_http_address(&settings, member.id),
     });
     ApiResponse::json(&Members {
         leader: status.leader,
         feature_level: status.feature_level,
         members: members.collect(),
-        security_flags: flags_in_use(&node.settings_by_member()),
+        security_flags: flags_in_use(&settings),
     })
 }
 

@@ -158,6 +158,19 @@ fn one_endpoint_is_enough_to_see_that_an_nsqd_uses_a_balancer() {
 }
 
 #[test]
+fn each_member_knows_the_http_addresses_of_all() {
+    let cluster = Cluster::start(2, &[]);
+    for member in &cluster.members {
+        wait_until("both addresses are known", || {
+            let body = member.get_with_retry("/cluster/members").body;
+            let field = |port| format!(r#""http_address":"127.0.0.1:{port}""#);
+            let mut ports = cluster.http_ports().into_iter();
+            ports.all(|port| body.contains(&field(port)))
+        });
+    }
+}
+
+#[test]
 fn a_member_that_requires_a_token_is_not_unreachable() {
     let port = mock_http::serve(|_, _| (401, r#"{"message":"UNAUTHORIZED"}"#.into()));
     run_cli(&[port, free_port()], &["doctor"]).expect_stderr(1, "--token-file");

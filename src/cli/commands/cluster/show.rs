@@ -294,6 +294,7 @@ mod tests {
                 name: fields[0].into(),
                 peer_address: format!("{}:4162", fields[0]),
                 tcp_address: None,
+                http_address: None,
                 role: role.replace("leader", "voter").into(),
                 leader: role == "leader",
                 lag: (role != "announced").then_some(0),

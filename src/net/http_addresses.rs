@@ -1,0 +1,28 @@
+//! Passes the HTTP address that a member announces to the other members, so that commands can find every member. PURE.
+//!
+//! The address travels among the settings that members report without comparing them.
+
+use raftlookupd_raft::health::CommonSetting;
+
+/// The key has the ID, because a member shares its name with its replacement.
+fn key(id: u64) -> String {
+    format!("HTTP address of member {id}")
+}
+
+/// What the member with this ID reports.
+pub(crate) fn http_address_setting(id: u64, address: &str) -> CommonSetting {
+    CommonSetting {
+        flag: key(id),
+        value: address.into(),
+    }
+}
+
+/// The address that the member with this ID has last reported.
+pub(crate) fn find_http_address(
+    members: &[(String, Vec<CommonSetting>)],
+    id: u64,
+) -> Option<String> {
+    let key = key(id);
+    let mut settings = members.iter().flat_map(|(_, settings)| settings);
+    Some(settings.find(|setting| setting.flag == key)?.value.clone())
+}
