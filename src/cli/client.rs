@@ -30,7 +30,7 @@ pub(super) mod views;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
@@ -89,6 +89,8 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 pub(super) struct ClusterClient {
     http: HttpClient,
     endpoints: Vec<Address>,
+    /// The endpoints for which the token is meant: those with which the client was created.
+    token_endpoints: Vec<Address>,
     response_timeout: Duration,
     throttle: Throttle,
     /// Endpoints that have failed. They are tried last.
@@ -125,6 +127,7 @@ impl ClusterClient {
             .map_err(CliError::other)?;
         Ok(ClusterClient {
             http: transport::member_client(tls, CONNECT_TIMEOUT, nsq_headers(), token),
+            token_endpoints: endpoints.clone(),
             endpoints,
             response_timeout: RESPONSE_TIMEOUT,
             throttle: Throttle::default(),
@@ -165,9 +168,24 @@ impl ClusterClient {
         }
     }
 
-    /// Replaces the endpoints by some of them.
+    /// Replaces the endpoints. New ones get no token.
     pub(super) fn with_endpoints(self, endpoints: Vec<Address>) -> ClusterClient {
         ClusterClient { endpoints, ..self }
+    }
+
+    pub(super) fn has_default_endpoint(&self) -> bool {
+        self.has_default_endpoint
+    }
+
+    /// The HTTP client for a URL. It has the token only if the token is meant for that address.
+    fn http_for(&self, url: &str) -> HttpClient {
+        let http = self.http.clone();
+        let has_url = |endpoint: &Address| url.starts_with(&endpoint.url("/", &[]));
+        if self.token_endpoints.iter().any(has_url) {
+            http
+        } else {
+            http.with_authorization(Arc::new(None::<Token>))
+        }
     }
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
@@ -441,7 +459,7 @@ impl ClusterClient {
         for endpoint in self.endpoints.iter().filter(is_asked) {
             let name = endpoint.to_string();
             let url = endpoint.url(path, params);
-            let http = self.http.clone();
+            let http = self.http_for(&url);
             requests.spawn(async move {
                 let request = http.request(&Method::GET, &url, MAX_RESPONSE_BYTES, timeout);
                 let response = tokio::time::timeout(total_timeout, request).await.ok()?;
@@ -514,8 +532,9 @@ impl ClusterClient {
         max_bytes: usize,
         timeout: Duration,
     ) -> Result<BufferedResponse, CliError> {
+        let http = self.http_for(url);
         let sent = self.throttle.send(
-            async || self.http.request(method, url, max_bytes, timeout).await,
+            async || http.request(method, url, max_bytes, timeout).await,
             |sent| rate_limit_delay(sent.as_ref().ok()?.status, &sent.as_ref().ok()?.headers),
         );
         sent.await
@@ -537,8 +556,9 @@ impl ClusterClient {
         url: &str,
     ) -> Result<EndpointResponse<StreamingResponse>, CliError> {
         let classify = |error| classify_request_error(&Method::GET, &error);
+        let http = self.http_for(url);
         let opened = self.throttle.send(
-            async || self.http.get_streaming(url, STREAM_START_TIMEOUT).await,
+            async || http.get_streaming(url, STREAM_START_TIMEOUT).await,
             |opened| {
                 let opened = opened.as_ref().ok()?;
                 rate_limit_delay(opened.status(), opened.headers())

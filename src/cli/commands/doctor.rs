@@ -1,11 +1,13 @@
 //! Runs `raftlookupd doctor`: makes the requests that consumers and new nsqds would make, and reports the problems.
 //!
-//! `query` asks the members about themselves, and takes the [survey](crate::cli::fleet::survey) of the registry and the
-//! nsqds, to whose visits `probe` adds a consumer's view. `findings` evaluates that `evidence`, `kind` ranks the findings,
-//! `notes` adds what is no problem, and `summary` condenses them into a text. All but `query` and `probe` are PURE.
+//! `discovery` finds the members if no endpoints are given. `query` asks the members about themselves, and takes the
+//! [survey](crate::cli::fleet::survey) of the registry and the nsqds, to whose visits `probe` adds a consumer's view.
+//! `findings` evaluates that `evidence`, `kind` ranks the findings, `notes` adds what is no problem, and `summary` condenses
+//! them into a text. All but `discovery`, `query` and `probe` are PURE.
 //!
 //! Whatever could not be checked is a finding too. So "nothing is wrong" needs only one condition: there is no finding.
 
+mod discovery;
 mod evidence;
 mod findings;
 mod kind;
@@ -66,7 +68,8 @@ only if there is no warning either."
 /// Finds out why channels miss messages, or why consumers, nsqds and members cannot reach each other
 ///
 /// Run it on the machine of a consumer or an nsqd, with all members in --endpoints. It queries each endpoint, and then
-/// connects to each listed nsqd, as a consumer would.
+/// connects to each listed nsqd, as a consumer would. With the default endpoint, it also queries the other members of that
+/// member's cluster, at the HTTP addresses that they announce, and without a token.
 #[derive(Debug, Args)]
 #[command(after_help = help())]
 pub(crate) struct DoctorCommand {

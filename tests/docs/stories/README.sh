@@ -37,3 +37,5 @@ start_member() {
 }
 each start_member
 ready host1 host2 host3
+has_checked_all() { raftlookupd doctor | grep -F 'checked 3 members' >/dev/null; }
+eventually has_checked_all

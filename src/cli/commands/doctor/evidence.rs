@@ -1,6 +1,6 @@
 //! Holds what `raftlookupd doctor` has learned about the members and the nsqds. PURE.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::Discriminant;
 
 use raftlookupd_raft::health::Problem;
@@ -15,6 +15,8 @@ use crate::net::address::{is_loopback_address, split_host_port};
 pub(super) struct Evidence {
     /// One for each endpoint.
     pub(super) members: Vec<SurveyedMember>,
+    /// Why members that the command has looked for by itself cannot be asked, by name; `None` if it has not looked.
+    pub(super) discovery_failures: Option<BTreeMap<String, String>>,
     /// The registry, and the queues of the nsqds.
     pub(super) survey: FleetSurvey,
     /// The listed nsqds: all, or those of the surveyed topic.
@@ -119,7 +121,8 @@ impl Evidence {
     /// Whether a member is down, or may just have stopped.
     pub(super) fn may_have_stopped_member(&self) -> bool {
         let has_silent_endpoint = self.reports().count() < self.members.len();
-        self.has_stopped_member || has_silent_endpoint && !self.unreached_members().is_empty()
+        let has_failed_request = has_silent_endpoint || self.discovery_failures.is_some();
+        self.has_stopped_member || has_failed_request && !self.unreached_members().is_empty()
     }
 
     /// Whether the nsqd lacks this member, and `nsqds update` would add it.

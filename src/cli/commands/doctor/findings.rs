@@ -178,6 +178,21 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_discovery_cannot_ask_is_no_error_but_prevents_the_all_clear() {
+        assert_finds(&[], |evidence| {
+            evidence.discovery_failures = Some([].into());
+        });
+        for failures in [vec![("b".into(), "refused".into())], vec![]] {
+            assert_finds(&[Kind::Unchecked], |evidence| {
+                evidence.members.pop();
+                evidence.discovery_failures = Some(failures.into_iter().collect());
+                // So no advice drops its address from the nsqds.
+                assert!(evidence.may_have_stopped_member());
+            });
+        }
+    }
+
+    #[test]
     fn a_problem_that_several_members_report_is_one_finding() {
         assert_finds(&[Kind::Cluster], |evidence| {
             report_of(evidence, 0)

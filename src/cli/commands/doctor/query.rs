@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::discovery::find_other_members;
 use super::evidence::{ChannelsError, Evidence, MemberReport, SurveyedMember, SurveyedNsqd};
 use super::probe::{VISITS_TIMEOUT, classify_lookupds, survey_and_probe};
 use crate::api::{ClusterHealth, ClusterStatus, RegisteredNsqd};
@@ -34,7 +35,15 @@ pub(super) async fn collect_evidence(
         .without_stale_warning();
     let tls = nsqd_tls_args.client_config().map_err(CliError::other)?;
     let mut evidence = Evidence::default();
-    let responding = query_members(&client, client_args, topic, &mut evidence).await?;
+    let mut endpoints = client_args.endpoints.clone();
+    // After a failure, the endpoint's own report gives the error, or says that members are missing.
+    if client.has_default_endpoint()
+        && let Ok(others) = find_other_members(&client).await
+    {
+        endpoints.extend(others.endpoints);
+        evidence.discovery_failures = Some(others.failures);
+    }
+    let responding = query_members(&client, &endpoints, topic, &mut evidence).await?;
     let (registered, surveyed) = list_nsqds(&client, &responding, &mut evidence).await;
 
     // The survey does not wait again for the endpoints that are silent.
@@ -96,16 +105,16 @@ pub(super) async fn collect_evidence(
 /// Records what each endpoint says. Returns the responding endpoints of one cluster, those with a leader first.
 async fn query_members(
     client: &ClusterClient,
-    client_args: &ClientArgs,
+    endpoints: &[Address],
     topic: Option<&str>,
     evidence: &mut Evidence,
 ) -> Result<Vec<(Address, ClusterStatus)>, CliError> {
     let mut failures = Vec::new();
     let mut statuses = Vec::new();
-    for endpoint in &client_args.endpoints {
+    for endpoint in endpoints {
         statuses.push(client.status_of(endpoint).await);
     }
-    for (endpoint, status) in client_args.endpoints.iter().zip(&statuses) {
+    for (endpoint, status) in endpoints.iter().zip(&statuses) {
         let report = match status {
             Ok(status) => {
                 let view = CombinedView::new(status, statuses.iter().flatten());
@@ -124,11 +133,7 @@ async fn query_members(
             report: report.map_err(|error| error.reason),
         });
     }
-    let all = client_args
-        .endpoints
-        .iter()
-        .zip(statuses)
-        .zip(&evidence.members);
+    let all = endpoints.iter().zip(statuses).zip(&evidence.members);
     let mut responding: Vec<_> = all
         .filter(|(_, member)| member.report.is_ok())
         .filter_map(|((endpoint, status), _)| Some((endpoint.clone(), status.ok()?)))

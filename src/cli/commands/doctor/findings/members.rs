@@ -9,6 +9,8 @@ use crate::cli::commands::doctor::evidence::{
 };
 use crate::cli::commands::doctor::kind::Kind;
 
+const OWN_ADDRESSES_ADVICE: &str = "List each member's own HTTP address in --endpoints.";
+
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     for member in &evidence.members {
         check_member(member, evidence, findings);
@@ -115,7 +117,13 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
     }
     let member_count = evidence.member_count();
     let queried: BTreeSet<&str> = reports().map(|report| &*report.name).collect();
-    if member_count > evidence.members.len() && clusters.len() == 1 {
+    if let Some(failures) = &evidence.discovery_failures {
+        for name in evidence.unreached_members() {
+            let reason = failures.get(name).map_or("it has not responded", |it| it);
+            let problem = format!("cannot ask the member {name}: {reason}");
+            add(Kind::Unchecked, problem, OWN_ADDRESSES_ADVICE);
+        }
+    } else if member_count > evidence.members.len() && clusters.len() == 1 {
         let problem = format!(
             "the cluster has {member_count} members, but the endpoints include only {}",
             join_truncated(queried)
@@ -129,11 +137,7 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
             "no endpoint leads to {}",
             join_truncated(evidence.unreached_members())
         );
-        add(
-            Kind::Unchecked,
-            problem,
-            "List each member's own HTTP address in --endpoints.",
-        );
+        add(Kind::Unchecked, problem, OWN_ADDRESSES_ADVICE);
     }
 }
 
