@@ -168,6 +168,10 @@ pub struct RegisteredNsqd<S: Default = String> {
     pub members: Vec<S>,
     /// The names of the members that still have a record of the nsqd, but are away or have lost the connection.
     pub absent_members: Vec<S>,
+    /// If the responding member has seen the nsqd being adopted: the names of the members that it had before. Its next
+    /// restart leaves it with only those.
+    #[serde(default)]
+    pub adopted_from: Vec<S>,
     /// Whether lookups omit the nsqd, because it sends no PINGs or its members have been away for too long.
     pub hidden: bool,
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
@@ -752,6 +756,10 @@ pub struct ClusterStatus {
     /// The nsqds whose members are all away, according to the responding member's registry, which can be out of date
     /// without a quorum. They do not affect the cluster's health.
     pub stranded_nsqds: StrandedNsqds,
+    /// The nsqds whose own members are all away, and that another member has adopted until they restart. The responding
+    /// member knows only of the adoptions since its own start.
+    #[serde(default)]
+    pub adopted_nsqds: NsqdGroup,
 }
 
 /// The nsqds whose members are all away. Members cannot tell whether these nsqds still run.

@@ -60,6 +60,7 @@ pub(crate) struct RegistryScans {
     pub(crate) producers: ProducerStates,
     pub(crate) gaps: Gaps,
     pub(crate) stranded: Stranded,
+    pub(crate) adopted_nsqds: usize,
 }
 
 /// Everything that is read at a scrape.
@@ -157,7 +158,7 @@ impl Metrics {
             cluster::encode_registry(&mut encoder, node, status);
             cluster::encode_producers(&mut encoder, input.scans.producers);
             cluster::encode_gaps(&mut encoder, &input.scans.gaps);
-            cluster::encode_stranded(&mut encoder, status, &input.scans.stranded);
+            cluster::encode_stranded(&mut encoder, status, input.scans);
             process::encode_disk(&mut encoder, status, node_metrics);
         }
         process::encode_io_errors(&mut encoder, IoErrorCounts::current());

@@ -249,6 +249,7 @@ groups:
           summary: "{{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.job }} has lost more than half of its nsqd connections"
           runbook: docs/monitoring.md#raftlookupdsessionsdropped
 
+      # Another member adopts an nsqd within 100 seconds if it can, which takes that nsqd out of the metric.
       # With a scrape and an evaluation a minute, this still fires before the nsqds are hidden after five minutes.
       # Each member has its own series, so the absences of a rolling restart do not add up.
       # A member without a leader may not know that the nsqds have connected elsewhere.

@@ -39,6 +39,7 @@ use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::progress::Progress;
 use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
+use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{NsqdClient, NsqdError};
 use crate::text::escape::escape;

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use raftlookupd_raft::health::Alarm;
-use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext, Stranded};
+use raftlookupd_raft::storage::registry::db::{Gaps, ProducerStates, QueryContext};
+
+use super::RegistryScans;
 use raftlookupd_raft::{NodeHandle, NodeMetrics, ProposalCounts, Status};
 
 use crate::api::PinnedName;
@@ -306,17 +308,22 @@ pub(super) fn encode_producers(encoder: &mut Encoder, states: ProducerStates) {
 }
 
 /// The label lets an alert tell one long absence from the short ones of a rolling restart, which follow each other.
-pub(super) fn encode_stranded(encoder: &mut Encoder, status: &Status, stranded: &Stranded) {
+pub(super) fn encode_stranded(encoder: &mut Encoder, status: &Status, scans: &RegistryScans) {
     let mut counts = BTreeMap::<&String, usize>::new();
     for member in &status.members {
         // A member that has lost its disk has two ids for a while.
-        *counts.entry(&member.name).or_default() += stranded.count_at(member.id);
+        *counts.entry(&member.name).or_default() += scans.stranded.count_at(member.id);
     }
     encoder.gauge_by_label(
         "nsqlookup_stranded_nsqds",
         "nsqds whose members are all away, whether still listed or already hidden, counted for each of their members",
         "member",
         counts,
+    );
+    encoder.gauge(
+        "nsqlookup_adopted_nsqds",
+        "nsqds whose own members are all away, and that another member has adopted until they restart",
+        scans.adopted_nsqds,
     );
 }
 

@@ -3,11 +3,12 @@
 //! Anybody may have registered these addresses, so they are untrusted: requests carry no token, and are never sent to
 //! an address that serves cloud credentials.
 //!
-//! `json` limits the memory for parsing, `stats` parses an nsqd's statistics, and `channels` creates channels without
-//! losing waiting messages.
+//! `json` limits the memory for parsing, `stats` parses an nsqd's statistics, `channels` creates channels without
+//! losing waiting messages, and `lookupds` adds lookupds without leaving an unreachable one behind.
 
 pub(crate) mod channels;
 mod json;
+pub(crate) mod lookupds;
 pub(crate) mod stats;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -28,6 +29,7 @@ use crate::http_client::{BufferedResponse, HttpClient, RequestError};
 use crate::net::address::{host_defect, is_loopback, join_host_port};
 use crate::text::escape::escape;
 use channels::TopicRequests;
+use lookupds::LookupdRequests;
 use stats::NsqdStats;
 
 /// Timeout for each step: resolving the name, connecting, and the response. Consumers wait about as long.
@@ -264,27 +266,9 @@ impl NsqdClient {
         NsqdClient::new(self.address, self.base_url.clone(), &self.tls)
     }
 
-    /// The nsqd's lookupds, as `host:port`.
-    pub(crate) async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
-        let list: Option<Vec<String>> = self.get(LOOKUPDS_PATH).await?;
-        match list.unwrap_or_default() {
-            list if list.len() <= MAX_LOOKUPDS => Ok(list),
-            _ => Err(format!("it lists more than {MAX_LOOKUPDS} lookupds").into()),
-        }
-    }
-
-    /// Replaces the nsqd's list of lookupds. The change lasts until the nsqd restarts.
-    pub(crate) async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
-        let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
-        self.send(
-            Method::PUT,
-            LOOKUPDS_PATH,
-            body,
-            MAX_RESPONSE_BYTES,
-            STEP_TIMEOUT,
-        )
-        .await
-        .map(drop)
+    /// The address at which the nsqd has responded.
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.address.ip()
     }
 
     /// The queues of one topic, or of all, with the number of their consumers.
@@ -456,6 +440,29 @@ impl NsqdClient {
                 RequestError::BodyTooLarge(_, limit) => NsqdError::ResponseTooLarge(limit),
             })?,
         )
+    }
+}
+
+impl LookupdRequests for NsqdClient {
+    async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
+        let list: Option<Vec<String>> = self.get(LOOKUPDS_PATH).await?;
+        match list.unwrap_or_default() {
+            list if list.len() <= MAX_LOOKUPDS => Ok(list),
+            _ => Err(format!("it lists more than {MAX_LOOKUPDS} lookupds").into()),
+        }
+    }
+
+    async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
+        let body = serde_json::to_vec(list).map_err(|error| error.to_string())?;
+        self.send(
+            Method::PUT,
+            LOOKUPDS_PATH,
+            body,
+            MAX_RESPONSE_BYTES,
+            STEP_TIMEOUT,
+        )
+        .await
+        .map(drop)
     }
 }
 

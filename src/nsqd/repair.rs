@@ -10,6 +10,7 @@
 //! - `retirement` decides whether a channel that an nsqd has unregistered was retired, so that the owner deletes it. PURE.
 //! - `scheduler` decides when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
+//! - `adoption` adds this member to the lookupds of an nsqd whose members are all away.
 //! - `registry` finds the channels of a topic, and the gaps.
 //! - `warnings` tells operators at which members repairs are off or fail. PURE.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
@@ -27,6 +28,7 @@
 //!   once, and the repair follows when the nsqd reconnects.
 
 mod address;
+mod adoption;
 mod environment;
 pub(crate) mod live;
 pub(crate) mod pause_file;
@@ -44,12 +46,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raftlookupd_raft::LogRateLimiter;
 use tokio::sync::{Notify, RwLock, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{RepairStatus, UnreachableNsqd};
 use crate::metrics::{Metrics, RepairCounts, RepairResult};
 use crate::nsqd::owner::SessionId;
+use adoption::Candidates;
 use environment::Environment;
 use registry::GapFinder;
 use rules::{Decision, decide_register};
@@ -84,12 +87,14 @@ const MAX_NAMED_NSQDS: usize = 100;
 pub(crate) struct ChannelRepair<E = live::LiveEnvironment> {
     environment: E,
     scheduler: Mutex<Scheduler>,
+    /// Never locked together with the scheduler.
+    candidates: Mutex<Candidates>,
     /// Wakes the loop that starts visits.
     schedule_changed: Notify,
     /// The revision of the notes in the scheduler, and of those that the environment was last asked to store.
     noted: watch::Sender<u64>,
     saved: watch::Sender<u64>,
-    /// Each repair holds a read lock while it changes a topic, and a stopping member takes the write lock.
+    /// Each repair or adoption holds a read lock while it changes an nsqd, and a stopping member takes the write lock.
     changes: RwLock<()>,
     slow_pause_permits: Semaphore,
     started_at: Instant,
@@ -114,6 +119,7 @@ impl<E: Environment> ChannelRepair<E> {
         Arc::new(ChannelRepair {
             environment,
             scheduler: Mutex::new(Scheduler::new(max_visits, seed)),
+            candidates: Mutex::default(),
             schedule_changed: Notify::new(),
             noted: watch::Sender::new(0),
             saved: watch::Sender::new(0),
@@ -192,13 +198,14 @@ impl<E: Environment> ChannelRepair<E> {
         self.update(|scheduler, now| scheduler.restore_pauses(now, notes));
     }
 
-    /// Repairs channels for as long as the member runs.
+    /// Repairs channels and adopts nsqds for as long as the member runs.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(
             self.start_visits(),
             self.watch_queue(),
             self.watch_gaps(),
-            self.save_pauses()
+            self.save_pauses(),
+            self.adopt_nsqds()
         );
     }
 
@@ -273,12 +280,7 @@ impl<E: Environment> ChannelRepair<E> {
             let idle = next_visit.map_or(MAX_IDLE_INTERVAL, |at| at.saturating_sub(self.now()));
             tokio::select! {
                 biased;
-                Some(ended) = visits.join_next() => {
-                    // Its nsqd would never be visited, or listed, again.
-                    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
-                        std::panic::resume_unwind(panic);
-                    }
-                }
+                Some(ended) = visits.join_next() => resume_panic(ended),
                 () = self.schedule_changed.notified() => {}
                 () = sleep(idle.min(MAX_IDLE_INTERVAL)) => {}
             }
@@ -354,6 +356,13 @@ impl<E: Environment> ChannelRepair<E> {
                 "listing an nsqd for a topic without checking the topic's channels there"
             );
         }
+    }
+}
+
+/// Stops the member if a visit has panicked. Its nsqd would never be visited, or listed, again.
+fn resume_panic(ended: Result<(), JoinError>) {
+    if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
+        std::panic::resume_unwind(panic);
     }
 }
 

@@ -56,6 +56,7 @@ mod http {
 }
 
 mod nsqd {
+    mod adoption;
     mod client_libraries;
     mod connections;
     mod liveness;

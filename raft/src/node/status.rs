@@ -65,7 +65,7 @@ pub struct Status {
 }
 
 /// One member of the cluster, as seen by the local member.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct MemberStatus {
     /// Its Raft node id.
     pub id: MemberId,

@@ -511,20 +511,26 @@ async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
     }
 }
 
-/// Reports the nsqds that were connected only to this member. The cluster has forgotten them, so no later command can.
+/// Reports the nsqds whose configuration has only this member. The cluster has forgotten them, so no later command can.
 fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
     if let Err(error) = before {
         print_note(&format!(
             "cannot tell whether an nsqd was connected only to {member}: {error}"
         ));
     }
-    let has_no_other = |nsqd: &&RegisteredNsqd| {
+    let has_no_other = |nsqd: &RegisteredNsqd| {
         nsqd.members == [member] || nsqd.members.is_empty() && nsqd.absent_members == [member]
     };
-    for nsqd in before.iter().flatten().filter(has_no_other) {
+    for nsqd in before.iter().flatten() {
+        let problem = if has_no_other(nsqd) {
+            format!("was connected only to {member}, and is no longer listed")
+        } else if nsqd.adopted_from == [member] {
+            format!("was adopted from {member}, and will have no member after its next restart")
+        } else {
+            continue;
+        };
         print_note(&format!(
-            "the nsqd {} was connected only to {member}, and is no longer listed: give that nsqd another \
-             --lookupd-tcp-address",
+            "the nsqd {} {problem}: give that nsqd another --lookupd-tcp-address",
             escape(&nsqd.producer.address())
         ));
     }

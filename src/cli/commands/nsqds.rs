@@ -36,6 +36,7 @@ use crate::cli::output::{
     OutputFormat, format_table, join_or, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::lookupds::{AdditionError, LookupdRequests, add_lookupds};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
 use plan::{ListChange, NsqdState, PlanOptions, plan_changes};
@@ -58,8 +59,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Shows which members each nsqd is connected to, and tells nsqds about new members
 ///
-/// An nsqd has a list of lookupds, and registers with each. Two of them are enough: every member lists
-/// it. But an nsqd does not learn of members that were added to the cluster later.
+/// An nsqd has a list of lookupds, and registers with each. One member is enough, because every member then lists
+/// the nsqd. With all members, it needs no adoption if one fails. An nsqd does not learn of members that were added later.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -479,36 +480,30 @@ async fn apply_change(
     members: &AssignableMembers,
 ) -> Result<Vec<String>, CliError> {
     let to_error = |reason: String| CliError::other(reason).context(escape(&nsqd.name));
-    let entries = nsqd.state.lookupds.iter();
-    let old: Vec<String> = entries.map(|entry| entry.address.clone()).collect();
+    let nsqd_client = nsqd.client.detached();
     let added = change.added.iter().filter_map(|name| members.get(name));
-    let list: Vec<String> = old.iter().chain(added).cloned().collect();
-    let set = async |list: &[String]| {
-        nsqd.client
-            .detached()
-            .set_lookupds(list)
-            .await
-            .map_err(|error| to_error(error.to_string()))
-    };
-    if !change.added.is_empty() {
-        set(&list).await?;
-        if let Some(missing) = wait_for_registration(client, nsqd, &change.added).await {
-            let outcome = restore_list(nsqd, &old).await;
-            let address = members.get(&missing).map_or("", String::as_str);
-            return Err(to_error(format!(
-                "the nsqd did not register with {missing} in time, and {outcome}; check that it can reach {address}"
-            )));
-        }
-    }
+    let added = Vec::from_iter(added.cloned());
+    let registered = wait_for_registration(client, nsqd, &change.added);
+    let list = add_lookupds(&nsqd_client, &added, registered).await.map_err(|error| {
+        to_error(match error {
+            AdditionError::NotSent(error) => error.to_string(),
+            AdditionError::NotConnected(missing, withdrawal) => {
+                let outcome = describe_restoration(withdrawal);
+                let address = members.get(&missing).map_or("", String::as_str);
+                format!("the nsqd did not register with {missing} in time, and {outcome}; check that it can reach {address}")
+            }
+        })
+    })?;
     if !change.dropped.is_empty() {
-        if let Some(missing) = wait_for_registration(client, nsqd, &change.kept).await {
+        if let Err(missing) = wait_for_registration(client, nsqd, &change.kept).await {
             return Err(to_error(format!(
                 "it is not connected to {missing}, so nothing was dropped"
             )));
         }
         let mut remaining = list.clone();
         remaining.retain(|address| !change.dropped.contains(address));
-        set(&remaining).await?;
+        let dropped = nsqd_client.set_lookupds(&remaining).await;
+        dropped.map_err(|error| to_error(error.to_string()))?;
     }
     Ok(list)
 }
@@ -523,7 +518,7 @@ async fn check_change(
     if !change.dropped.is_empty()
         && let Some(lost) = find_lost_member(&client, &nsqd, &change).await
     {
-        let outcome = restore_list(&nsqd, &list).await;
+        let outcome = describe_restoration(nsqd.client.detached().set_lookupds(&list).await);
         let reason =
             format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
         return Err(CliError::other(reason).context(escape(&nsqd.name)));
@@ -532,9 +527,9 @@ async fn check_change(
     Ok(())
 }
 
-/// Gives an nsqd an earlier list. Returns the outcome, as the end of a sentence about the nsqd.
-async fn restore_list(nsqd: &IdentifiedNsqd, list: &[String]) -> String {
-    match nsqd.client.detached().set_lookupds(list).await {
+/// Says whether an nsqd has got its earlier list again, as the end of a sentence about the nsqd.
+fn describe_restoration(result: Result<(), NsqdError>) -> String {
+    match result {
         Ok(()) => "its previous list was restored".into(),
         Err(error) => format!("its previous list could not be restored: {error}"),
     }
@@ -545,13 +540,15 @@ async fn wait_for_registration(
     client: &ClusterClient,
     nsqd: &IdentifiedNsqd,
     members: &[String],
-) -> Option<String> {
+) -> Result<(), String> {
     let (started, mut interval) = (Instant::now(), MIN_POLL_INTERVAL);
     loop {
         let connected = connected_members(client, nsqd).await;
-        let missing = members.iter().find(|member| !connected.contains(member))?;
+        let Some(missing) = members.iter().find(|member| !connected.contains(member)) else {
+            return Ok(());
+        };
         if started.elapsed() > REGISTRATION_TIMEOUT {
-            return Some(missing.clone());
+            return Err(missing.clone());
         }
         tokio::time::sleep(interval).await;
         interval = POLL_INTERVAL.min(interval * 2);

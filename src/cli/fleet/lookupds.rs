@@ -11,6 +11,7 @@ use crate::api::{ClusterStatus, Member, Members, Producer};
 use crate::cli::output::shell_quote;
 use crate::http_client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
 use crate::net::address::split_host_port;
+use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect};
 use target::{EntryTarget, MemberAddresses, entry_target};
 

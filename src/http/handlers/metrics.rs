@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::storage::registry::db::{GapFilter, GapScan, ProducerCounter, QueryContext};
+use raftlookupd_raft::storage::registry::db::{GapFilter, GapScan, ProducerCounter};
 
 use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
@@ -22,7 +22,7 @@ pub(in crate::http) async fn metrics(
 ) -> Result<ApiResponse, HttpError> {
     let node = state.node.borrow().clone();
     let scans = match &node {
-        Some(node) => scan_registry(node, state.query_context(node.now())).await,
+        Some(node) => scan_registry(&state, node).await,
         None => RegistryScans::default(),
     };
     let format = if accepts(&headers, header::ACCEPT, "application/openmetrics-text") {
@@ -70,7 +70,9 @@ fn scrape(
     state.metrics.encode(format, &input)
 }
 
-async fn scan_registry(node: &NodeHandle, query_context: QueryContext) -> RegistryScans {
+async fn scan_registry(state: &AppState, node: &NodeHandle) -> RegistryScans {
+    let query_context = state.query_context(node.now());
+    let (stranded, adopted) = state.stranded_and_adopted(node).await;
     let mut counter = ProducerCounter::default();
     let mut gap_scan = GapScan::new(GapFilter::default(), query_context.now);
     RegistryScans {
@@ -78,7 +80,8 @@ async fn scan_registry(node: &NodeHandle, query_context: QueryContext) -> Regist
             .read_in_steps(|db| counter.step(db, query_context))
             .await,
         gaps: node.read_in_steps(|db| gap_scan.step(db)).await,
-        stranded: node.stranded_nsqds(query_context).await,
+        stranded,
+        adopted_nsqds: adopted.count,
     }
 }
 

@@ -131,6 +131,7 @@ impl<S: RegistrySource> RegistryView<'_, S> {
     pub(in crate::http) fn write_nsqds(
         &self,
         explain_context: &ExplainContext,
+        adopted_from: &BTreeMap<ProducerId, Vec<MemberId>>,
         connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
         writer: &mut impl BodyWriter,
     ) -> Result<(), BuildError> {
@@ -153,11 +154,14 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                 let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
                 names.map(String::as_str).collect()
             };
+            let own_members = adopted_from.get(&nsqd.id).into_iter().flatten();
+            let own_names = own_members.filter_map(|id| explain_context.names.get(id));
             let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
             let registered = RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
                 members: names(true),
                 absent_members: names(false),
+                adopted_from: own_names.map(String::as_str).collect(),
                 hidden,
                 connections,
                 other_connections: Vec::new(),

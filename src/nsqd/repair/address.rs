@@ -56,7 +56,7 @@ impl NsqdConnector {
         let may_use_broadcast_address = self.allowed.is_some()
             || self.other_nsqd_at_source(target).is_some() && is_this_machine(source);
         let mut resolved = if may_use_broadcast_address {
-            self.resolve(nsqd).await
+            self.resolve(&nsqd.broadcast_address).await
         } else {
             Ok(Vec::new())
         };
@@ -88,7 +88,7 @@ impl NsqdConnector {
         let mut fallback = Vec::new();
         if matches!(source_error, NsqdError::Unreachable { .. }) {
             if !may_use_broadcast_address && is_this_machine(source) {
-                resolved = self.resolve(nsqd).await;
+                resolved = self.resolve(&nsqd.broadcast_address).await;
             }
             fallback = fallback_addresses(
                 source,
@@ -116,7 +116,7 @@ impl NsqdConnector {
         let connected = connect(AddressKind::Source).await;
         // The name is resolved only now, because a slow resolver must not delay the usual visit.
         if matches!(connected, Err(NsqdError::OtherHostname { .. }))
-            && let Ok(resolved) = self.resolve(nsqd).await
+            && let Ok(resolved) = self.resolve(&nsqd.broadcast_address).await
             && resolved.iter().any(|ip| ip.to_canonical() == source)
         {
             // Consumers reach that same nsqd, so its machine has merely been renamed.
@@ -173,18 +173,17 @@ impl NsqdConnector {
             .map_err(|error| error.with_tls_advice("--nsqd-tls-root-ca-file and --nsqd-tls-cert"))
     }
 
-    async fn resolve(&self, nsqd: &Producer) -> Result<Vec<IpAddr>, ResolveError> {
-        let port = http_port(nsqd);
-        if let Ok(ip) = nsqd.broadcast_address.parse() {
+    pub(super) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError> {
+        if let Ok(ip) = host.parse() {
             return Ok(vec![ip]);
         }
-        let host = nsqd.broadcast_address.clone();
+        let host = host.to_owned();
         let lookup = async {
             let permit = self.resolver_permits.clone().acquire_owned().await;
             // A task of its own keeps the permit for as long as the thread is blocked, also after the timeout.
             let task = tokio::spawn(async move {
                 let _permit = permit;
-                resolve(&host, port, Duration::MAX).await
+                resolve(&host, 0, Duration::MAX).await
             });
             task.await
                 .map_err(|error| ResolveError::Failed(error.into()))?

@@ -1,21 +1,24 @@
 //! Declares what the repair needs of the rest of the member, so that the tests can simulate all of it.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_raft::MemberStatus;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
 
 use super::scheduler::{PauseNote, Target};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
+use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{Owner, SessionId};
 
 /// The owner, the registry, the data path and the nsqds.
 pub(crate) trait Environment: Send + Sync + 'static {
     /// A connection to an nsqd.
-    type Client: TopicRequests;
+    type Client: TopicRequests + LookupdRequests;
 
     /// Runs a short query on the owner and, if it has loaded, the registry.
     fn read_owner<T>(&self, query: impl FnOnce(&Owner, Option<&RegistrationDb>) -> T) -> T;
@@ -29,8 +32,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// This member's id and the cluster's time; `None` if the registry has not loaded.
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)>;
 
-    /// For each other member that has ever responded to this process, the time since its last response.
-    fn member_silences(&self) -> Vec<Duration>;
+    /// All members, this one included; none if the registry has not loaded.
+    fn members(&self) -> Vec<MemberStatus>;
 
     /// See [`Owner::withhold`].
     fn withhold(&self, session: SessionId, topic: &str);
@@ -60,6 +63,12 @@ pub(crate) trait Environment: Send + Sync + 'static {
         &self,
         target: &Target,
     ) -> impl Future<Output = Result<Self::Client, NsqdError>> + Send;
+
+    /// The address at which the nsqd has responded.
+    fn ip_of(&self, client: &Self::Client) -> IpAddr;
+
+    /// The addresses of a host; none if that fails.
+    fn resolve(&self, host: &str) -> impl Future<Output = Vec<IpAddr>> + Send;
 
     /// See [`NsqdClient::uptime`](crate::nsqd::client::NsqdClient::uptime).
     fn uptime(

@@ -1,12 +1,13 @@
 //! Connects the repair to this member's owner, registry and data path, and to real nsqds.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
-use raftlookupd_raft::{Networks, NodeHandle};
+use raftlookupd_raft::{MemberStatus, Networks, NodeHandle};
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
@@ -95,10 +96,10 @@ impl Environment for LiveEnvironment {
         self.node().map(|node| (node.member_id(), node.now()))
     }
 
-    fn member_silences(&self) -> Vec<Duration> {
-        let members = self.node().map(|node| node.status().members);
-        let members = members.into_iter().flatten();
-        members.filter_map(|member| member.last_contact).collect()
+    fn members(&self) -> Vec<MemberStatus> {
+        self.node()
+            .map(|node| node.status().members)
+            .unwrap_or_default()
     }
 
     fn withhold(&self, session: SessionId, topic: &str) {
@@ -142,6 +143,14 @@ impl Environment for LiveEnvironment {
     async fn connect(&self, target: &Target) -> Result<NsqdClient, NsqdError> {
         let client = self.connector.connect(target).await?;
         Ok(client.with_pause_timeout(PAUSE_TIMEOUT))
+    }
+
+    fn ip_of(&self, client: &NsqdClient) -> IpAddr {
+        client.ip()
+    }
+
+    async fn resolve(&self, host: &str) -> Vec<IpAddr> {
+        self.connector.resolve(host).await.unwrap_or_default()
     }
 
     async fn uptime(

@@ -13,7 +13,8 @@
 //! A *pause note* says that this member may have paused a topic. It outlives its session and, in a file, the process. A
 //! stored note counts only while its nsqd is connected to the cluster, and only until a channel has received a message.
 //!
-//! Checks and retries may take only a quarter of the visits, so that dead nsqds do not hold up the others.
+//! Checks and retries may take only a quarter of the visits, so that dead nsqds do not hold up the others. Attempts to
+//! adopt an nsqd may take another quarter.
 
 mod nsqd;
 
@@ -176,6 +177,8 @@ pub(super) struct Scheduler {
     background: BTreeSet<(Time, NsqdKey)>,
     visits: BTreeMap<NsqdKey, Priority>,
     background_visits: usize,
+    /// The attempts to adopt an nsqd that are in progress. They count as visits.
+    adoptions: usize,
     max_visits: usize,
     /// The sum of [`Nsqd::names`].
     names: usize,
@@ -199,6 +202,7 @@ impl Scheduler {
             background: BTreeSet::new(),
             visits: BTreeMap::new(),
             background_visits: 0,
+            adoptions: 0,
             max_visits,
             names: 0,
             second_looks: 0,
@@ -319,13 +323,32 @@ impl Scheduler {
 
     /// The queues from which a visit may start, the more urgent one first.
     fn open_queues(&self) -> impl Iterator<Item = &BTreeSet<(Time, NsqdKey)>> {
-        let has_room = !self.is_stopping && self.visits.len() < self.max_visits;
-        let max_background_visits = self.max_visits.div_ceil(BACKGROUND_SHARE_DIVISOR);
-        let has_background_room = has_room && self.background_visits < max_background_visits;
+        let has_room = self.has_room_for_visit();
+        let has_background_room = has_room && self.background_visits < self.background_share();
         let urgent = has_room.then_some(&self.urgent);
         urgent
             .into_iter()
             .chain(has_background_room.then_some(&self.background))
+    }
+
+    fn has_room_for_visit(&self) -> bool {
+        !self.is_stopping && self.visits.len() + self.adoptions < self.max_visits
+    }
+
+    fn background_share(&self) -> usize {
+        self.max_visits.div_ceil(BACKGROUND_SHARE_DIVISOR)
+    }
+
+    /// Returns whether there is room for an attempt to adopt an nsqd, which must end with
+    /// [`end_adoption`](Self::end_adoption).
+    pub(super) fn start_adoption(&mut self) -> bool {
+        let has_room = self.has_room_for_visit() && self.adoptions < self.background_share();
+        self.adoptions += usize::from(has_room);
+        has_room
+    }
+
+    pub(super) fn end_adoption(&mut self) {
+        self.adoptions -= 1;
     }
 
     pub(super) fn start_visit(&mut self, now: Time) -> Option<Visit> {
@@ -559,7 +582,7 @@ impl Scheduler {
             paused_topics: nsqds().map(Nsqd::pause_count).sum(),
             unchecked_nsqds: nsqds().filter(|nsqd| nsqd.is_unchecked()).count(),
             unreachable_nsqds: self.failures().count(),
-            visits: self.visits.len(),
+            visits: self.visits.len() + self.adoptions,
         }
     }
 

@@ -188,7 +188,8 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(TaskResult::Postponed);
         }
         let has_lost_member = task.suspect_silence.as_ref().is_some_and(|suspect| {
-            let mut silences = environment.member_silences().into_iter();
+            let members = environment.members().into_iter();
+            let mut silences = members.filter_map(|member| member.last_contact);
             silences.any(|silence| suspect.contains(&silence))
         });
         // While all members respond, a second look costs no request, and can end nobody's pause.

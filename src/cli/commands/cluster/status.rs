@@ -1,5 +1,6 @@
 //! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ STATE: up, unreachable, cut-off (it responds to this command, but not to its pee
 alarm (it reports a problem of its own) or not-joined. Only a member in --endpoints can be shown as cut-off.
 JSON fields: those of /cluster/members, and healthy, complaints, warnings, repair_warnings, failure_tolerance,
 pending_registrations (a count for each member that has some), registry {topics, channels, producers},
-gaps (those of /gaps) and stranded_nsqds (the nsqds whose members are all away, as in /cluster/status). The last two
+gaps (those of /gaps), and stranded_nsqds and adopted_nsqds (as in /cluster/status). The last three
 do not change the exit status, and are null if they are unknown.
 The cluster is healthy only once the leader has heard from every member since the command began.
 Exit status: 0 healthy, 1 not healthy, 3 no endpoint responds, 4 there is no quorum.";
@@ -252,12 +253,22 @@ impl Report {
             .collect()
     }
 
-    /// Only a member with a leader knows whether these nsqds have connected to another member meanwhile.
-    fn stranded_nsqds(&self) -> Option<&StrandedNsqds> {
+    /// Only a member with a leader knows whether nsqds have connected to another member meanwhile.
+    fn current_statuses(&self) -> impl Iterator<Item = &ClusterStatus> {
         std::iter::once(&self.status)
             .chain(self.statuses.values())
-            .find(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
-            .map(|status| &status.stranded_nsqds)
+            .filter(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
+    }
+
+    /// A member that has restarted knows nothing of earlier adoptions, so the one that knows of most nsqds is right.
+    fn stranded_nsqds(&self) -> Option<&StrandedNsqds> {
+        let all = self.current_statuses().map(|status| &status.stranded_nsqds);
+        all.min_by_key(|stranded| Reverse(stranded.listed.count + stranded.hidden.count))
+    }
+
+    fn adopted_nsqds(&self) -> Option<&NsqdGroup> {
+        let all = self.current_statuses().map(|status| &status.adopted_nsqds);
+        all.max_by_key(|adopted| adopted.count)
     }
 
     /// Each member knows only its own pending registrations.
@@ -293,6 +304,7 @@ impl Report {
             fields.insert("registry".into(), totals);
             fields.insert("gaps".into(), json!(self.gaps));
             fields.insert("stranded_nsqds".into(), json!(self.stranded_nsqds()));
+            fields.insert("adopted_nsqds".into(), json!(self.adopted_nsqds()));
         }
         result
     }
@@ -319,6 +331,7 @@ impl Report {
             );
         }
         text.extend(stranded.map(describe_stranded));
+        text.extend(self.adopted_nsqds().and_then(describe_adopted));
         for (name, count) in self.pending_by_member() {
             let count = pluralize(count, "registration");
             text += &format!("pending at {name}: {count}, listed there but not committed\n");
@@ -356,15 +369,12 @@ async fn wait_for_acks(
 fn describe_stranded(stranded: &StrandedNsqds) -> String {
     let timeout = format_duration(Duration::from_millis(stranded.timeout_ms));
     let warning = |group: &NsqdGroup, consequence: &str| {
-        let verb = if group.count == 1 { "is" } else { "are" };
-        let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
-        (group.count > 0).then(|| {
-            format!(
-                "warning: {names} {verb} connected to no working member\n  {consequence}\n  \
-                 If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also run \
-                 raftlookupd nsqds update --yes.\n"
-            )
-        })
+        Some(format!(
+            "warning: {} connected to no working member\n  {consequence}\n  \
+             If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also run \
+             raftlookupd nsqds update --yes.\n",
+            subject_of(group)?
+        ))
     };
     let hidden = "Such an nsqd is hidden from lookups, so new consumers get none of its messages.";
     let listed = format!(
@@ -377,4 +387,21 @@ fn describe_stranded(stranded: &StrandedNsqds) -> String {
     .into_iter()
     .flatten()
     .collect()
+}
+
+fn describe_adopted(adopted: &NsqdGroup) -> Option<String> {
+    Some(format!(
+        "warning: {} listed only through an adoption\n  \
+         All configured members of such an nsqd are away, and another member has adopted it. Each restart of the nsqd unlists it \
+         for a minute or longer.\n  \
+         Bring its member back, or restart the nsqd with a --lookupd-tcp-address for each member.\n",
+        subject_of(adopted)?
+    ))
+}
+
+/// Begins a sentence about some nsqds, as in `h1:4150 is`; `None` if there are none.
+fn subject_of(group: &NsqdGroup) -> Option<String> {
+    let verb = if group.count == 1 { "is" } else { "are" };
+    let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
+    (group.count > 0).then(|| format!("{names} {verb}"))
 }

@@ -13,6 +13,7 @@ use crate::cli::fleet::survey::{FleetSurvey, Scope};
 use crate::cli::fleet::{Fleet, require_session, visit_each};
 use crate::error::CliError;
 use crate::http_client::dial::resolve;
+use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::{
     NsqdClient, NsqdError, STEP_TIMEOUT, check_connect, is_unusable, try_addresses,
 };

@@ -1,8 +1,10 @@
 //! Runs three members around a log whose commits can be slow.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use raftlookupd_raft::MemberStatus;
 use raftlookupd_raft::storage::event::{Event, MemberBatch};
 use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
@@ -28,15 +30,37 @@ const LIFETIME: Duration = Duration::from_secs(3_600);
 /// How often followers ask each other for a report.
 const POLL_INTERVAL_SECS: u64 = 2;
 
+pub(super) fn member_ip(member: usize) -> IpAddr {
+    IpAddr::from([10, 0, 0, member as u8])
+}
+
+/// The address that a member announces. Its name resolves to [`member_ip`].
+pub(super) fn v1_address(member: usize) -> String {
+    format!("m{member}:4160")
+}
+
+/// The member at one of its V1 addresses.
+pub(super) fn member_at(address: &str) -> Option<usize> {
+    let is_own = |member: &usize| {
+        address == v1_address(*member) || address == format!("{}:4160", member_ip(*member))
+    };
+    (0..MEMBERS).find(is_own)
+}
+
 pub(super) struct Node {
     pub(super) member: Member,
     pub(super) is_cut_off: bool,
+    /// Whether the others have never met it, because they run on copies.
+    pub(super) is_stranger: bool,
+    pub(super) is_removed: bool,
     /// `None` once it has loaded.
     loading: Option<Loading>,
     /// When its batch in flight is committed.
     commits_at: Option<Instant>,
     /// Since when it has been down or cut off.
     silent_since: Option<Instant>,
+    /// Since when the registry has had it as present.
+    present_since: Option<Instant>,
 }
 
 /// The registry on a member's disk, with the number of entries in it.
@@ -49,6 +73,15 @@ struct Loading {
 impl Node {
     pub(super) fn has_quorum(&self) -> bool {
         self.loading.is_none() && !self.is_cut_off
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.loading.is_none()
+    }
+
+    pub(super) fn is_present_for(&self, duration: Duration) -> bool {
+        self.present_since
+            .is_some_and(|since| since.elapsed() >= duration)
     }
 
     pub(super) fn is_caught_up(&self) -> bool {
@@ -100,6 +133,8 @@ impl Cluster {
         let nodes = [1, 2, 3].map(|id| Node {
             member: Member::new(id, 1, settings),
             is_cut_off: false,
+            is_stranger: false,
+            is_removed: false,
             loading: Some(Loading {
                 ends_at: Instant::now(),
                 db: RegistrationDb::new(),
@@ -107,6 +142,7 @@ impl Cluster {
             }),
             commits_at: None,
             silent_since: None,
+            present_since: None,
         });
         Cluster {
             nodes,
@@ -135,16 +171,27 @@ impl Cluster {
         }
     }
 
-    /// For how long each other member has not responded to this one.
-    pub(super) fn silences(&self, member: usize) -> Vec<Duration> {
-        let others = (0..MEMBERS).filter(|other| *other != member);
+    /// The members that were not removed, as one of them sees them.
+    pub(super) fn members(&self, viewer: usize) -> Vec<MemberStatus> {
         let silence = |other: usize| {
-            let since = [member, other].map(|index| self.nodes[index].silent_since);
+            let since = [viewer, other].map(|index| self.nodes[index].silent_since);
             let until = since.into_iter().flatten().min().unwrap_or(Instant::now());
             let polls = (until - self.started_at).as_secs() / POLL_INTERVAL_SECS;
             self.started_at.elapsed() - Duration::from_secs(polls * POLL_INTERVAL_SECS)
         };
-        others.map(silence).collect()
+        let status = |(index, node): (usize, &Node)| MemberStatus {
+            id: node.member.id,
+            name: format!("m{index}"),
+            peer_address: format!("{}:4162", member_ip(index)),
+            tcp_address: Some(v1_address(index)),
+            last_contact: (index != viewer && !node.is_stranger).then(|| silence(index)),
+            ..MemberStatus::default()
+        };
+        let nodes = self.nodes.iter().enumerate();
+        nodes
+            .filter(|(_, node)| !node.is_removed)
+            .map(status)
+            .collect()
     }
 
     pub(super) fn restart(&mut self, member: usize, load_time: Duration) {
@@ -254,6 +301,7 @@ impl Cluster {
         let members: BTreeSet<MemberId> = self
             .nodes
             .iter()
+            .filter(|node| !node.is_removed)
             .map(|node| node.member.id)
             .chain([OPERATOR_MEMBER_ID])
             .collect();
@@ -282,6 +330,9 @@ impl Cluster {
                     node.silent_since = Some(Instant::now());
                     self.failures.push(Instant::now());
                 }
+                let is_present = !node.is_removed && !self.log.is_away(node.member.id);
+                node.present_since =
+                    is_present.then(|| node.present_since.unwrap_or(Instant::now()));
                 has_committed |=
                     node.has_quorum() && node.replicate(now, &mut self.log, self.commit_delay);
             }

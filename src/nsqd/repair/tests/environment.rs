@@ -1,17 +1,21 @@
 //! Connects the repair of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_raft::MemberStatus;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::cluster::{member_at, member_ip};
 use super::nsqd::{Fault, Nsqd};
 use super::world::World;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
+use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
 use crate::nsqd::repair::environment::Environment;
@@ -52,8 +56,8 @@ impl Environment for SimulatedEnvironment {
             .map(|_| (member.id, cluster.now().cluster))
     }
 
-    fn member_silences(&self) -> Vec<Duration> {
-        self.world.state().cluster.silences(self.member)
+    fn members(&self) -> Vec<MemberStatus> {
+        self.world.state().cluster.members(self.member)
     }
 
     fn withhold(&self, session: SessionId, topic: &str) {
@@ -127,6 +131,14 @@ impl Environment for SimulatedEnvironment {
         };
         client.request("info".into(), |_| Ok(())).await?;
         Ok(client)
+    }
+
+    fn ip_of(&self, _: &SimulatedClient) -> IpAddr {
+        IpAddr::from([10, 0, 1, 1])
+    }
+
+    async fn resolve(&self, host: &str) -> Vec<IpAddr> {
+        Vec::from_iter(member_at(&format!("{host}:4160")).map(member_ip))
     }
 
     async fn uptime(
@@ -215,6 +227,54 @@ fn no_response() -> NsqdError {
     NsqdError::ResponseLost {
         port: 4151,
         reason: "no response".into(),
+    }
+}
+
+impl LookupdRequests for SimulatedClient {
+    async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
+        self.request("get lookupds".into(), |nsqd| Ok(nsqd.lookupds.clone()))
+            .await
+    }
+
+    async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
+        let SimulatedEnvironment { world, member } = &self.environment;
+        let present = world.state().present_members(self.nsqd);
+        let set = |nsqd: &mut Nsqd| {
+            for removed in nsqd
+                .lookupds
+                .iter()
+                .filter(|address| !list.contains(address))
+            {
+                let adder = nsqd.added_lookupds.remove(removed);
+                assert_eq!(
+                    adder,
+                    Some(*member),
+                    "member {member} has removed {removed}"
+                );
+            }
+            for added in list
+                .iter()
+                .filter(|address| !nsqd.lookupds.contains(address))
+            {
+                assert_eq!(
+                    member_at(added),
+                    Some(*member),
+                    "member {member} has added {added}"
+                );
+                assert_eq!(present, [0; 0], "{added} was added beside a present member");
+                nsqd.added_lookupds.insert(added.clone(), *member);
+            }
+            nsqd.lookupds = list.to_vec();
+            Ok(())
+        };
+        self.request("put lookupds".into(), set).await?;
+        world.dial_lookupds(self.nsqd);
+        // An address to which the nsqd has connected is no longer one that its member has just added.
+        let nsqd = &mut world.state().nsqds[self.nsqd];
+        if nsqd.sessions[*member].is_some() {
+            nsqd.added_lookupds.retain(|_, adder| adder != member);
+        }
+        Ok(())
     }
 }
 

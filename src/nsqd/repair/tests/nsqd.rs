@@ -50,6 +50,12 @@ pub(super) struct Nsqd {
     /// `None` if its statistics do not say.
     pub(super) started_at: Option<Instant>,
     pub(super) sessions: [Option<SessionId>; MEMBERS],
+    /// The addresses that it dials by itself. Most tests leave this empty, and make its connections themselves.
+    pub(super) lookupds: Vec<String>,
+    /// The addresses in that list which members have added, each with its member.
+    pub(super) added_lookupds: BTreeMap<String, usize>,
+    /// The addresses that it cannot connect to.
+    pub(super) unreachable: BTreeSet<String>,
     pub(super) commands: VecDeque<Command>,
     pub(super) next_ping_at: Duration,
     /// The topic and name of a channel that is unregistered, but not deleted yet, and when its deletion ends.

@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use super::queries::MAX_COUNTED_PER_STEP;
 use super::{Producer, QueryContext, RegistrationDb};
-use crate::registry::rows::ProducerNumber;
+use crate::registry::rows::{AttachmentRow, ProducerNumber};
 use crate::registry::values::{MemberId, ProducerId};
 
 /// The number of nsqds that a group names.
@@ -46,50 +46,75 @@ impl StrandedGroup {
         self.by_member.get(&member).copied().unwrap_or(0)
     }
 
-    fn add(&mut self, producer: &Producer) {
+    /// Adds an nsqd that was connected to these members.
+    pub fn add(&mut self, id: &ProducerId, members: impl Iterator<Item = MemberId>) {
         self.count += 1;
         if self.examples.len() < MAX_EXAMPLES {
-            self.examples.push(producer.row.id.clone());
+            self.examples.push(id.clone());
         }
-        for member in producer.attachments.keys() {
-            *self.by_member.entry(*member).or_default() += 1;
+        for member in members {
+            *self.by_member.entry(member).or_default() += 1;
         }
     }
 }
 
+/// The last producer that a search for stranded nsqds has examined.
+#[derive(Debug, Default)]
+pub struct StrandedCursor(Option<ProducerNumber>);
+
 /// Finds the stranded nsqds in steps of bounded work. The registry may change between the steps.
 #[derive(Debug, Default)]
 pub struct StrandedScan {
-    /// The last producer that was examined.
-    cursor: Option<ProducerNumber>,
+    cursor: StrandedCursor,
     found: Stranded,
 }
 
 impl StrandedScan {
     /// Examines some more producers. Returns the result once all are examined, and at once if no member is away.
     pub fn step(&mut self, db: &RegistrationDb, context: QueryContext) -> Option<Stranded> {
-        if db.no_member_is_away() {
-            return Some(Stranded::default());
-        }
-        let from = self.cursor.map_or(Unbounded, Excluded);
-        let mut producers = db.producers.range((from, Unbounded));
-        for (number, producer) in producers.by_ref().take(MAX_COUNTED_PER_STEP) {
-            self.cursor = Some(*number);
-            if !db.is_stranded(producer) {
-                continue;
-            }
-            if db.listed_attachments(producer, context).next().is_some() {
-                self.found.listed.add(producer);
-            } else {
-                self.found.hidden.add(producer);
-            }
-        }
-        let is_done = producers.next().is_none();
+        let is_done = db.visit_stranded(&mut self.cursor, |producer| {
+            let group = match db.listed_attachments(producer, context).next() {
+                Some(_) => &mut self.found.listed,
+                None => &mut self.found.hidden,
+            };
+            group.add(&producer.row.id, producer.attachments.keys().copied());
+        });
         is_done.then(|| std::mem::take(&mut self.found))
     }
 }
 
 impl RegistrationDb {
+    /// Adds some more stranded nsqds to `found`. Returns whether all producers are examined.
+    pub fn find_stranded(&self, cursor: &mut StrandedCursor, found: &mut Vec<ProducerId>) -> bool {
+        self.visit_stranded(cursor, |producer| found.push(producer.row.id.clone()))
+    }
+
+    /// A producer's attachments, also those of members that are away.
+    pub fn attachment_rows(&self, id: &ProducerId) -> impl Iterator<Item = &AttachmentRow> {
+        self.attachments_of(id)
+            .filter_map(|(_, number)| Some(&self.attachments.get(&number)?.row))
+    }
+
+    fn visit_stranded(
+        &self,
+        StrandedCursor(cursor): &mut StrandedCursor,
+        mut visit: impl FnMut(&Producer),
+    ) -> bool {
+        if self.no_member_is_away() {
+            return true;
+        }
+        let mut producers = self
+            .producers
+            .range((cursor.map_or(Unbounded, Excluded), Unbounded));
+        for (number, producer) in producers.by_ref().take(MAX_COUNTED_PER_STEP) {
+            *cursor = Some(*number);
+            if self.is_stranded(producer) {
+                visit(producer);
+            }
+        }
+        producers.next().is_none()
+    }
+
     fn is_stranded(&self, producer: &Producer) -> bool {
         let mut members = producer
             .attachments

@@ -1,0 +1,117 @@
+//! Decides which addresses a member offers an nsqd, and whether an nsqd's list names a member. PURE.
+
+use std::net::{IpAddr, SocketAddr};
+
+use raftlookupd_raft::MemberStatus;
+
+use crate::net::address::{is_loopback, is_loopback_host, join_host_port, split_host_port};
+
+/// A member's announced V1 address, and that port at the host of its peer address. The first is by default a host name, which
+/// the nsqds may not know.
+pub(super) fn v1_addresses(member: &MemberStatus) -> Vec<String> {
+    let announced = member.tcp_address.as_deref().unwrap_or_default();
+    let (Ok((_, port)), Ok((host, _))) = (
+        split_host_port(announced),
+        split_host_port(&member.peer_address),
+    ) else {
+        return Vec::new();
+    };
+    let mut addresses = vec![announced.into(), join_host_port(host, port)];
+    addresses.dedup();
+    addresses
+}
+
+/// Whether another member announces the same V1 address, which then belongs to a load balancer.
+pub(super) fn is_behind_balancer(member: &MemberStatus, members: &[MemberStatus]) -> bool {
+    // A member that has lost its disk has two ids for a while.
+    let mut others = members.iter().filter(|other| other.name != member.name);
+    others.any(|other| other.tcp_address == member.tcp_address)
+}
+
+/// The addresses that a member adds, one at a time, for an nsqd that it has reached at `nsqd_ip`.
+pub(super) fn offered_addresses(member: &MemberStatus, nsqd_ip: IpAddr) -> Vec<String> {
+    let mut addresses = v1_addresses(member);
+    // On another machine, loopback would lead to whichever lookupd runs there.
+    addresses.retain(|address| {
+        is_loopback(nsqd_ip)
+            || split_host_port(address).is_ok_and(|(host, _)| !is_loopback_host(host))
+    });
+    addresses
+}
+
+/// Whether an entry of an nsqd's list leads to one of a member's addresses. Loopback in the entry
+/// means the nsqd's machine.
+pub(super) fn leads_to(entry: &[SocketAddr], member: &[SocketAddr], nsqd_ip: IpAddr) -> bool {
+    entry.iter().any(|address| {
+        let ip = Some(address.ip()).filter(|ip| !is_loopback(*ip));
+        member.contains(&SocketAddr::new(ip.unwrap_or(nsqd_ip), address.port()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, tcp_address: &str, peer_address: &str) -> MemberStatus {
+        MemberStatus {
+            name: name.into(),
+            tcp_address: Some(tcp_address.into()),
+            peer_address: peer_address.into(),
+            ..MemberStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_member_offers_loopback_only_to_an_nsqd_on_its_machine() {
+        for (announced, peer, nsqd, expected) in [
+            ("a:4160", "a:4162", "10.0.0.7", "a:4160"),
+            (
+                "a:5160",
+                "10.0.0.1:4162",
+                "10.0.0.7",
+                "a:5160 10.0.0.1:5160",
+            ),
+            (
+                "localhost:4160",
+                "[fd00::1]:4162",
+                "10.0.0.7",
+                "[fd00::1]:4160",
+            ),
+            ("127.0.0.1:4260", "127.0.0.1:4262", "10.0.0.7", ""),
+            (
+                "127.0.0.1:4260",
+                "127.0.0.1:4262",
+                "127.0.0.1",
+                "127.0.0.1:4260",
+            ),
+        ] {
+            let offered = offered_addresses(&member("a", announced, peer), nsqd.parse().unwrap());
+            assert_eq!(offered.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn only_an_address_that_differently_named_members_announce_is_a_balancer() {
+        let members = [("a", "lb:1"), ("b", "lb:1"), ("c", "c:1"), ("c", "c:1")];
+        let members = members.map(|(name, address)| member(name, address, "peer:2"));
+        let found = members
+            .each_ref()
+            .map(|it| is_behind_balancer(it, &members));
+        assert_eq!(found, [true, true, false, false]);
+    }
+
+    #[test]
+    fn an_entry_leads_to_a_member_only_by_its_machine_and_its_port() {
+        let member = ["10.0.0.1:4160".parse().unwrap()];
+        for (entry, nsqd, expected) in [
+            ("10.0.0.1:4160", "10.0.0.7", true),
+            ("10.0.0.1:5160", "10.0.0.7", false),
+            ("10.0.0.9:4160", "10.0.0.7", false),
+            ("127.0.0.1:4160", "10.0.0.1", true),
+            ("127.0.0.1:4160", "10.0.0.7", false),
+        ] {
+            let found = leads_to(&[entry.parse().unwrap()], &member, nsqd.parse().unwrap());
+            assert_eq!(found, expected, "{entry} at {nsqd}");
+        }
+    }
+}
