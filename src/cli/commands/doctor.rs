@@ -93,7 +93,7 @@ pub(crate) async fn run(doctor: DoctorCommand) -> Result<(), CliError> {
 fn report(output: OutputFormat, evidence: &Evidence) -> Result<(), CliError> {
     let (errors, warnings): (Vec<_>, Vec<_>) = diagnose(evidence)
         .into_iter()
-        .partition(|finding| finding.kind.is_error());
+        .partition(|finding| finding.is_error);
     let notices: BTreeSet<String> = evidence
         .reports()
         .flat_map(|report| report.notices.clone())

@@ -118,6 +118,27 @@ impl Evidence {
         self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 
+    /// Whether nothing that the command has seen would keep the other members from adopting this member's nsqd.
+    pub(super) fn could_adopt(&self, nsqd: &SurveyedNsqd, member: &str) -> bool {
+        let repairs_fail = self
+            .reports()
+            .flat_map(|report| &report.repairs)
+            .flat_map(|repairs| &repairs.unreachable)
+            .any(|failure| failure.nsqd == nsqd.address());
+        // Members that were not asked probably have the same setting.
+        let others_repair = self.reports().any(|report| {
+            report.repairs.is_some()
+                && (report.name != member || !self.unreached_members().is_empty())
+        });
+        // A list with only a load balancer or a tunnel is never changed.
+        let mut entries = nsqd.lookupds.iter();
+        let may_name_member = entries.any(|entry| entry.member.is_some() || entry.is_uncertain);
+        others_repair
+            && !repairs_fail
+            && may_name_member
+            && nsqd.probe == Some(ProbeResult::Identified)
+    }
+
     /// Whether a member is down, or may just have stopped.
     pub(super) fn may_have_stopped_member(&self) -> bool {
         let has_silent_endpoint = self.reports().count() < self.members.len();

@@ -25,6 +25,9 @@ pub(super) struct Finding {
     /// Among the findings of one kind, the text shows those with the greatest weight.
     #[serde(skip)]
     pub(super) weight: u64,
+    /// Whether it makes the command fail.
+    #[serde(skip)]
+    pub(super) is_error: bool,
 }
 
 impl Finding {
@@ -35,6 +38,7 @@ impl Finding {
             problem,
             advice: advice.into(),
             weight: 0,
+            is_error: kind.is_error(),
         }
     }
 
@@ -307,6 +311,36 @@ mod tests {
         evidence.nsqds[0].producer.broadcast_address = "3f2a9c01b7de".into();
         evidence.nsqds[0].probe = Some(ProbeResult::Unresolved("no such host".into()));
         assert!(diagnose(&evidence)[0].problem.contains("id of a container"));
+    }
+
+    #[test]
+    fn one_member_is_only_a_warning_if_the_others_could_adopt_the_nsqd() {
+        let is_error = |change: fn(&mut Evidence)| {
+            let mut evidence = healthy_evidence();
+            (0..2).for_each(|index| {
+                report_of(&mut evidence, index).repairs = Some(Default::default())
+            });
+            evidence.nsqds[0].members.remove("b");
+            evidence.nsqds[0].lookupds = vec![LookupdEntry {
+                member: Some("a".into()),
+                ..LookupdEntry::default()
+            }];
+            change(&mut evidence);
+            let findings = diagnose(&evidence);
+            findings
+                .iter()
+                .find(|it| it.kind == Kind::OneMember)
+                .unwrap()
+                .is_error
+        };
+        assert!(!is_error(|_| {}));
+        assert!(is_error(|evidence| report_of(evidence, 1).repairs = None));
+        assert!(is_error(
+            |evidence| evidence.nsqds[0].lookupds[0].member = None
+        ));
+        assert!(is_error(
+            |evidence| evidence.nsqds[0].probe = Some(ProbeResult::HttpUnreachable(String::new()))
+        ));
     }
 
     #[test]

@@ -162,18 +162,32 @@ fn check_connections(nsqd: &SurveyedNsqd, evidence: &Evidence, findings: &mut Ve
     if let [member] = nsqd.members.iter().collect::<Vec<_>>()[..]
         && evidence.needs_second_member(nsqd)
     {
-        let problem = format!("is registered only at {member}");
-        let mut members = evidence.assignable_members.iter();
-        let remedy = if members.any(|member| evidence.would_add(member, nsqd)) {
-            "Give it a --lookupd-tcp-address for each member. To do so without a restart, run raftlookupd nsqds update --yes."
-        } else {
-            "Start any member that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd \
-             has a --lookupd-tcp-address for each member, and can reach it."
-        };
-        let advice = format!(
+        findings.push(report_one_member(nsqd, member, evidence));
+    }
+}
+
+fn report_one_member(nsqd: &SurveyedNsqd, member: &str, evidence: &Evidence) -> Finding {
+    let mut members = evidence.assignable_members.iter();
+    let remedy = if members.any(|member| evidence.would_add(member, nsqd)) {
+        "Give it a --lookupd-tcp-address for each member. To do so without a restart, run raftlookupd nsqds update --yes."
+    } else {
+        "Start any member that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd \
+         has a --lookupd-tcp-address for each member, and can reach it."
+    };
+    let is_adoptable = evidence.could_adopt(nsqd, member);
+    let advice = if is_adoptable {
+        format!(
+            "If this member fails, the nsqd's new topics are not found for about a minute, until another member has adopted it. {remedy}"
+        )
+    } else {
+        format!(
             "If this member fails, the nsqd cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
              balancer, make its name the --broadcast-address of every member instead."
-        );
-        add(Kind::OneMember, problem, &advice);
+        )
+    };
+    let problem = format!("is registered only at {member}");
+    Finding {
+        is_error: !is_adoptable,
+        ..Finding::new(Kind::OneMember, &nsqd.address(), problem, &advice)
     }
 }
