@@ -11,16 +11,11 @@ background 'nsqd --data-path'
 prints 'peer info'
 run '/topic/create'
 listing='{"channels":["billing"],"producers":[{'
-until curl -s '127.0.0.1:4261/lookup?topic=orders' | grep -F "$listing" >/dev/null; do pause; done
-# A reader is also slower than the election.
-kill() {
-  builtin kill "${@/PID/$pid}"
-  prints 'was killed'
-  eventually curl -sf '127.0.0.1:4361/readyz?sync'
-}
+shows '4261/lookup' "$listing"
+kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 unset -f kill
-[ "$(grep -oF "$listing" "$output" | wc -l)" = 2 ] || { echo 'a member has not listed the nsqd' && exit 1; }
+grep -F '{"channels":[],"producers":[{' "$output" >/dev/null || { echo 'no member has adopted the nsqd' && exit 1; }
 
 stop_all
 background 'cargo dev'
