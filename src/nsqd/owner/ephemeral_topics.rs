@@ -10,6 +10,7 @@
 //! | has unregistered it | nobody |
 
 use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
@@ -17,25 +18,45 @@ use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 
 use super::Owner;
 
+/// Limits the work of one tick.
+const MAX_CHECKS_PER_TICK: usize = 64;
+
+type NsqdTopic = (Arc<ProducerId>, Arc<str>);
+
 /// The ephemeral topics that this member has released for an nsqd without an UNREGISTER. Another member's claim can keep
-/// such a topic for minutes, and each entry lasts only as long as a claim.
+/// such a topic for minutes, and each entry lasts about as long as that claim.
 #[derive(Debug, Default)]
-pub(super) struct LackedTopics(BTreeSet<(Arc<ProducerId>, Arc<str>)>);
+pub(super) struct LackedTopics {
+    topics: BTreeSet<NsqdTopic>,
+    /// The last entry that was checked.
+    cursor: Option<NsqdTopic>,
+}
 
 impl LackedTopics {
     pub(super) fn insert(&mut self, id: &Arc<ProducerId>, name: &SharedRegistrationKey) {
         if let Some(topic) = ephemeral_topic(name) {
-            self.0.insert((id.clone(), topic.clone()));
+            self.topics.insert((id.clone(), topic.clone()));
         }
     }
 
     /// Returns whether the nsqd had lacked the topic.
     pub(super) fn remove(&mut self, id: &Arc<ProducerId>, name: &SharedRegistrationKey) -> bool {
-        ephemeral_topic(name).is_some_and(|topic| self.0.remove(&(id.clone(), topic.clone())))
+        ephemeral_topic(name).is_some_and(|topic| self.topics.remove(&(id.clone(), topic.clone())))
     }
 
+    /// Checks some of the entries.
     pub(super) fn forget_unclaimed(&mut self, db: &RegistrationDb) {
-        self.0.retain(|(id, topic)| db.has_any_claim(id, topic));
+        let from = self.cursor.take().map_or(Unbounded, Excluded);
+        let page = self
+            .topics
+            .range((from, Unbounded))
+            .take(MAX_CHECKS_PER_TICK);
+        for entry in Vec::from_iter(page.cloned()) {
+            if !db.has_any_claim(&entry.0, &entry.1) {
+                self.topics.remove(&entry);
+            }
+            self.cursor = Some(entry);
+        }
     }
 }
 

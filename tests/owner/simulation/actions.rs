@@ -158,6 +158,8 @@ pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
         } else if rng.percent_chance(5) {
             generate_churn(&mut rng, at, &mut actions);
         } else if rng.percent_chance(3) {
+            generate_power_failure(&mut rng, at, &mut actions);
+        } else if rng.percent_chance(3) {
             generate_raced_retirement(&mut rng, at, &mut actions);
         } else {
             actions.push((at, generate_action(&mut rng)));
@@ -235,6 +237,18 @@ fn generate_raced_retirement(rng: &mut Random, at: u64, actions: &mut Vec<TimedA
     ]);
     let downtime = rng.pick(&[None, Some(5_000)]);
     actions.push((at + 1_000, Action::RaceNextDeletion(request, downtime)));
+}
+
+/// Generates an nsqd that returns without its ephemeral topic, before its old connections have ended.
+fn generate_power_failure(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
+    let (nsqd, name) = (rng.index(NSQD_COUNT), Name::new(3, Some(0)));
+    actions.extend([
+        (at, Action::CreateName(nsqd, name)),
+        (
+            at + 1_000,
+            Action::StopNsqd(nsqd, false, Some(rng.between(100, 5_000))),
+        ),
+    ]);
 }
 
 /// Generates restarts after which a member no longer knows what its nsqds have sent to it.

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use raftlookupd_storage::event::{Event, Proposal};
 use raftlookupd_storage::registry::values::MemberId;
 
-use super::checks::producer_index;
+use super::checks::{SETTLE_TIMEOUT, producer_index};
 use super::names::{NAME_COUNT, Name};
-use super::world::{ConnectionId, World};
+use super::world::{ConnectionId, Time, World};
 
 /// A member, with an incarnation of it.
 type Keeper = (MemberId, u64);
@@ -19,6 +19,8 @@ type Keeper = (MemberId, u64);
 #[derive(Default)]
 pub struct Losses {
     was_listed: [bool; NAME_COUNT],
+    /// The time of the last entry before which each name was listed.
+    listed_at: [Time; NAME_COUNT],
     /// Whether a client has created the name, and nobody has deleted or unregistered it since.
     is_requested: [bool; NAME_COUNT],
     /// For a name that was removed by accident, the members that have to create it again.
@@ -131,6 +133,9 @@ impl World {
             let is_listed = self.is_listed(name);
             let was_listed =
                 std::mem::replace(&mut self.checker.losses.was_listed[name.0], is_listed);
+            if was_listed {
+                self.checker.losses.listed_at[name.0] = self.now;
+            }
             if !was_listed || is_listed || justified.contains(&name) {
                 continue;
             }
@@ -181,11 +186,20 @@ impl World {
         self.checker.losses.unregisters = unregisters;
     }
 
-    /// Checks at the end that the names which were removed by accident are back.
+    /// Checks that a name which was removed by accident is back once one of its keepers has had the time to create it.
     pub fn check_losses_are_undone(&mut self) {
+        let losses = &self.checker.losses;
+        let settled = (0..self.nodes.len()).filter(|index| self.is_settled(*index));
+        let members = settled
+            .map(|index| &self.nodes[index])
+            .filter(|node| node.is_up);
+        let able = Vec::from_iter(members.map(|node| (node.member.id, node.member.incarnation)));
         let is_owed = |name: &Name| {
-            let keepers = &self.checker.losses.keepers[name.0];
-            self.incarnations().any(|keeper| keepers.contains(&keeper)) && !self.is_listed(*name)
+            losses.listed_at[name.0] + SETTLE_TIMEOUT < self.now
+                && !self.is_listed(*name)
+                && able
+                    .iter()
+                    .any(|keeper| losses.keepers[name.0].contains(keeper))
         };
         if let Some(name) = Name::all().find(is_owed) {
             self.report_violation("lost", format!("{name:?} was not created again"));

@@ -118,6 +118,8 @@ impl World {
         }
         nsqd.is_running = false;
         nsqd.start_count += 1;
+        // nsqd stores nothing of an ephemeral topic.
+        nsqd.names.retain(|name| !name.topic().is_ephemeral());
         let start = nsqd.start_count;
         for connection in Vec::from_iter(nsqd.connections.iter_mut().filter_map(Option::take)) {
             let notice_delay = if clean {
