@@ -3,14 +3,16 @@
 //! A client's address proves nothing if a proxy or a browser runs on the member's machine. Whoever can read the data path
 //! is trusted instead. The file is read for each request, so deleting it revokes the token.
 
+use std::fs::Permissions;
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use hyper::header::HeaderName;
 use raftlookupd_raft::storage::error::{Error, Result};
 use raftlookupd_raft::storage::fs::durable::AtomicFile;
-use raftlookupd_raft::storage::own_files::LOCAL_TOKEN_FILE;
+use raftlookupd_raft::storage::own_files::{LOCAL_TOKEN_FILE, LOCK_FILE};
 use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
@@ -54,11 +56,18 @@ impl LocalToken {
         let (lock, file) = (self.file_lock.clone().lock_owned().await, path.to_owned());
         let read = tokio::task::spawn_blocking(move || {
             let _lock = lock;
+            restrict_lock_file(&file.with_file_name(LOCK_FILE));
             read_or_create(&file)
         });
         let interrupted = |error| Error::io("read", path)(io::Error::other(error));
         Ok(Some(sha256(read.await.map_err(interrupted)??.trim_ascii())))
     }
+}
+
+/// Commands send the token only while the data path is locked, and whoever can read the lock file can lock it.
+fn restrict_lock_file(path: &Path) {
+    // A file system without permissions does not protect the token either.
+    let _ = std::fs::set_permissions(path, Permissions::from_mode(0o600));
 }
 
 fn read_or_create(path: &Path) -> Result<Vec<u8>> {
@@ -87,7 +96,6 @@ fn read_or_create(path: &Path) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -101,9 +109,14 @@ mod tests {
             let header = format!("Bearer {token}");
             local_token.matches(Some(header.as_bytes())).await.unwrap()
         };
+        let lock = dir.path().join(LOCK_FILE);
+        fs::write(&lock, "").unwrap();
+        fs::set_permissions(&lock, Permissions::from_mode(0o644)).unwrap();
         assert!(!matches("guess").await);
-        let mode = fs::metadata(&path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
+        for file in [&path, &lock] {
+            let mode = fs::metadata(file).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{file:?}");
+        }
         let first = fs::read_to_string(&path).unwrap();
         assert!(matches(first.trim()).await);
         assert!(!matches(&first[..20]).await);
