@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | Its first file or directory exists. | `/etc/Queues/key` | A secret names nothing. |
 //! | It is absolute, and has no capital letter. | `/secrets/key` | Only Base64 begins with a slash. |
+//! | It has a directory, an extension and no capital letter. | `~/queues/cluster.secret` | Base64 and hexadecimal have no dot. |
 //! | It is short, and has an extension or only small letters. | `host1.key`, `secret` | It is not random. |
 
 use std::borrow::Cow;
@@ -27,11 +28,12 @@ pub(crate) fn is_secret_setting(name: &str) -> bool {
 
 /// Whether the form of a value shows that it is a path. PURE.
 pub(crate) fn looks_like_path(value: &str) -> bool {
-    if value.starts_with('/') {
-        return !value.contains(char::is_uppercase);
-    }
+    let is_absolute = value.starts_with('/');
+    let has_directory = is_absolute || value.contains('/') && value.contains('.');
     let is_word = value.chars().all(|c| c.is_lowercase() || "/-_".contains(c));
-    value.len() <= MAX_SHORT_PATH_BYTES && (is_word || value.contains('.'))
+    let is_short = !is_absolute && value.len() <= MAX_SHORT_PATH_BYTES;
+    has_directory && !value.contains(char::is_uppercase)
+        || is_short && (is_word || value.contains('.'))
 }
 
 /// The path for a message, or [`HIDDEN`].
@@ -75,8 +77,8 @@ pub(crate) fn show_args(args: &[String]) -> Vec<String> {
 pub(crate) fn describe_read_error(path: &Path, error: &io::Error) -> String {
     if may_be_secret(path) {
         return format!(
-            "cannot read the file: {error}; give a file's path, not its content. The value is hidden, because it may be a \
-             secret"
+            "cannot read the file: {error}; this setting takes a file's path, and its value is hidden because it may be a \
+             secret instead"
         );
     }
     format!("cannot read {}: {error}", path.display())
@@ -115,6 +117,7 @@ mod tests {
             "missing",
             "host1.key",
             "cluster/admin.token",
+            "~/raftlookupd/secrets/cluster.secret",
             "/not-mounted/raftlookupd-0/cluster.secret",
             "/etc/Not-Mounted/raftlookupd-0/cluster.secret",
             "../Not-Mounted/raftlookupd-0/cluster.secret",
