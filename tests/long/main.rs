@@ -64,4 +64,5 @@ mod nsqd {
     mod outages;
     mod real_nsqd;
     mod reconnect_storm;
+    mod retirements;
 }

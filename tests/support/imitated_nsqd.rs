@@ -40,7 +40,7 @@ pub struct State {
     /// Whether a deletion has removed messages or consumers.
     pub has_lost_something: bool,
     pub has_seen_token: bool,
-    sessions: Vec<FakeNsqd>,
+    pub sessions: Vec<FakeNsqd>,
     interceptor: Option<Box<Interceptor>>,
 }
 

@@ -116,9 +116,9 @@ fn classify_http(connected: &Result<NsqdClient, NsqdError>) -> ProbeResult {
             ProbeResult::Identified
         }
         Err(NsqdError::OtherNsqd(other)) => ProbeResult::OtherNsqd(other.clone()),
-        Err(NsqdError::OtherHostname { found, .. }) => {
-            ProbeResult::OtherNsqd(format!("an nsqd with the host name {found}"))
-        }
+        Err(NsqdError::OtherHostname { registered, found }) => ProbeResult::OtherNsqd(format!(
+            "an nsqd with the host name {found}, and not {registered}"
+        )),
         // The finding names the port itself.
         Err(NsqdError::Unreachable { reason, .. } | NsqdError::ResponseLost { reason, .. }) => {
             ProbeResult::HttpUnreachable(reason.clone())

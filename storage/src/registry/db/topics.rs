@@ -47,7 +47,8 @@ fn report_deletion(
     holders: Vec<ProducerId>,
     change_set: &mut ChangeSet,
 ) {
-    // A member deletes only idle names, so it takes nothing from the sessions.
+    // A member's deletion takes nothing from the sessions. If a leader of 0.18.0 has let it remove a claim, the owner's
+    // periodic audit records that claim again.
     if !source.is_by_member() {
         source.notify(change_set, || Notification::Deleted {
             topic: topic.into(),
