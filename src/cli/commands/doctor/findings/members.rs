@@ -9,8 +9,6 @@ use crate::cli::commands::doctor::evidence::{
 };
 use crate::cli::commands::doctor::kind::Kind;
 
-const OWN_ADDRESSES_ADVICE: &str = "List each member's own HTTP address in --endpoints.";
-
 pub(super) fn check(evidence: &Evidence, findings: &mut Vec<Finding>) {
     for member in &evidence.members {
         check_member(member, evidence, findings);
@@ -121,7 +119,9 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
         for name in evidence.unreached_members() {
             let reason = failures.get(name).map_or("it has not responded", |it| it);
             let problem = format!("cannot ask the member {name}: {reason}");
-            add(Kind::Unchecked, problem, OWN_ADDRESSES_ADVICE);
+            let advice =
+                "If that member is running, list the HTTP addresses of all members in --endpoints.";
+            add(Kind::Unchecked, problem, advice);
         }
     } else if member_count > evidence.members.len() && clusters.len() == 1 {
         let problem = format!(
@@ -137,7 +137,8 @@ fn check_cluster(evidence: &Evidence, findings: &mut Vec<Finding>) {
             "no endpoint leads to {}",
             join_truncated(evidence.unreached_members())
         );
-        add(Kind::Unchecked, problem, OWN_ADDRESSES_ADVICE);
+        let advice = "List each member's own HTTP address in --endpoints.";
+        add(Kind::Unchecked, problem, advice);
     }
 }
 
