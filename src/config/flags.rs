@@ -154,7 +154,8 @@ pub struct Config {
     pub(crate) announce_allow: Option<AnnounceAllowList>,
 
     /// create missing channels on the nsqds, through their HTTP ports. Lookups return an nsqd for a new topic only
-    /// after the topic has its channels on that nsqd. With off, channels can miss the first messages of a starting nsqd
+    /// after the topic has its channels on that nsqd. Also adopt the nsqds of a failed member. With off, channels can miss the
+    /// first messages of a starting nsqd
     #[arg(long, value_name = "on|off", help_heading = REPAIR_HEADING, value_parser = parse_on_off)]
     #[arg(default_value = "on", action = ArgAction::Set)]
     pub(crate) repair_channels: bool,

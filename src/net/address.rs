@@ -27,6 +27,16 @@ pub(crate) fn is_same_machine(remote: SocketAddr, local: Option<SocketAddr>) -> 
     remote.is_loopback() || local.is_some_and(|local| local.ip().to_canonical() == remote)
 }
 
+/// Whether a member of another name announces this member's address, as all do behind a load balancer. `all` has the name and
+/// the address of each member. A member that has lost its disk appears twice for a while.
+pub(crate) fn is_shared_address<'a>(
+    name: &str,
+    address: Option<&String>,
+    mut all: impl Iterator<Item = (&'a String, &'a Option<String>)>,
+) -> bool {
+    address.is_some() && all.any(|(other, theirs)| other != name && theirs.as_ref() == address)
+}
+
 /// The port of a valid `host:port`.
 pub(crate) fn port_of(address: &str) -> Option<u16> {
     split_host_port(address).ok()?.1.parse().ok()

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use crate::api::{ClusterStatus, Member, Members, Producer};
 use crate::cli::output::shell_quote;
 use crate::http_client::dial::{RESOLVE_TIMEOUT, ResolveError, resolve};
-use crate::net::address::split_host_port;
+use crate::net::address::{is_shared_address, split_host_port};
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect};
 use target::{EntryTarget, MemberAddresses, entry_target};
@@ -38,9 +38,8 @@ pub(crate) fn assignable_address<'a>(
 
 /// Whether another member announces the same address, as all do behind a load balancer.
 pub(crate) fn shares_tcp_address(member: &Member, all: &Members) -> bool {
-    let is_same =
-        |other: &Member| other.name != member.name && other.tcp_address == member.tcp_address;
-    member.tcp_address.is_some() && all.members.iter().any(is_same)
+    let all = all.members.iter().map(|it| (&it.name, &it.tcp_address));
+    is_shared_address(&member.name, member.tcp_address.as_ref(), all)
 }
 
 /// Whether an nsqd neither is connected to a member, nor has it among its lookupds.

@@ -32,6 +32,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::environment::Environment;
 use super::{ChannelRepair, Target, resume_panic};
+use addresses::is_replaceable;
 pub(super) use candidates::Candidates;
 use candidates::{Attachments, Attempt, ClusterView, Status};
 
@@ -103,7 +104,8 @@ impl<E: Environment> ChannelRepair<E> {
             has_quorum,
             ..ClusterView::default()
         };
-        for member in environment.members() {
+        let members = environment.members();
+        for member in &members {
             let is_away = |db: &RegistrationDb| {
                 let row = db.member(member.id).filter(|row| !row.removed)?;
                 Some(row.away.is_some())
@@ -113,7 +115,9 @@ impl<E: Environment> ChannelRepair<E> {
                 Some(true) => cluster.away.push(member.id),
                 None => {}
             }
-            cluster.met.extend(member.last_contact.map(|_| member.id));
+            cluster
+                .replaceable
+                .extend(is_replaceable(member, &members).then_some(member.id));
         }
         cluster.present.sort_unstable();
         Some(cluster)
@@ -126,8 +130,8 @@ impl<E: Environment> ChannelRepair<E> {
         for (id, status, own_members) in self.candidates.lock().statuses() {
             match status {
                 Status::Adopted => adopted.add(id, own_members),
-                Status::Forgotten => stranded.hidden.add(id, own_members),
-                Status::Stranded | Status::Returned => {}
+                Status::Lost => stranded.hidden.add(id, own_members),
+                Status::Stranded | Status::Gone | Status::Returned => {}
             }
         }
         adopted
@@ -148,7 +152,10 @@ impl<E: Environment> ChannelRepair<E> {
 fn attachments_of(id: &ProducerId, db: &RegistrationDb) -> Attachments {
     let newest = db.attachment_rows(id).max_by_key(|row| row.at);
     Attachments {
-        members: db.attachment_rows(id).map(|row| row.member).collect(),
+        members: db
+            .attachment_rows(id)
+            .map(|row| (row.member, row.at))
+            .collect(),
         newest: newest.map(|row| {
             (
                 row.member,

@@ -130,9 +130,14 @@ impl Evidence {
             report.repairs.is_some()
                 && (report.name != member || !self.unreached_members().is_empty())
         });
-        // A list with only a load balancer or a tunnel is never changed.
-        let mut entries = nsqd.lookupds.iter();
-        let may_name_member = entries.any(|entry| entry.member.is_some() || entry.is_uncertain);
+        // A list with only a load balancer or a tunnel is never changed. Loopback leads to the member only on its machine.
+        let is_beside_member = self.reports().filter(|it| it.name == member).any(|report| {
+            let hosts = [&*nsqd.producer.hostname, &nsqd.producer.broadcast_address];
+            split_host_port(&report.http_address).is_ok_and(|(host, _)| hosts.contains(&host))
+        });
+        let may_name_member = nsqd.lookupds.iter().any(|entry| {
+            entry.member.is_some() || is_beside_member && is_loopback_address(&entry.address)
+        });
         others_repair
             && !repairs_fail
             && may_name_member

@@ -1,10 +1,12 @@
 //! Decides which addresses a member offers an nsqd, and whether an nsqd's list names a member. PURE.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use raftlookupd_raft::MemberStatus;
 
-use crate::net::address::{is_loopback, is_loopback_host, join_host_port, split_host_port};
+use crate::net::address::{
+    is_loopback, is_loopback_host, is_shared_address, join_host_port, split_host_port,
+};
 
 /// A member's announced V1 address, and that port at the host of its peer address. The first is by default a host name, which
 /// the nsqds may not know.
@@ -23,9 +25,44 @@ pub(super) fn v1_addresses(member: &MemberStatus) -> Vec<String> {
 
 /// Whether another member announces the same V1 address, which then belongs to a load balancer.
 pub(super) fn is_behind_balancer(member: &MemberStatus, members: &[MemberStatus]) -> bool {
-    // A member that has lost its disk has two ids for a while.
-    let mut others = members.iter().filter(|other| other.name != member.name);
-    others.any(|other| other.tcp_address == member.tcp_address)
+    let all = members.iter().map(|it| (&it.name, &it.tcp_address));
+    is_shared_address(&member.name, member.tcp_address.as_ref(), all)
+}
+
+/// Whether this member may take over another's nsqds. A copy of a data path has never met the members of its original, and
+/// the nsqds behind a load balancer find another member by themselves.
+pub(super) fn is_replaceable(member: &MemberStatus, members: &[MemberStatus]) -> bool {
+    member.last_contact.is_some() && !is_behind_balancer(member, members)
+}
+
+/// Translates the source address that another member has seen. Loopback stands for that member's machine, and never for this
+/// one, unless the two are the same. Without that machine's address, only `--repair-allow` leads to the nsqd.
+pub(super) fn translate_source(source: IpAddr, members_machine: Option<IpAddr>) -> IpAddr {
+    match members_machine {
+        _ if !is_loopback(source) => source,
+        Some(ip) if is_loopback(ip) => source,
+        Some(ip) => ip,
+        None => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Whether two addresses are equal, apart from a search domain. The name of a dead member may no longer resolve, and
+/// Kubernetes has several spellings of a pod's name.
+pub(super) fn is_same_name(one: &str, other: &str) -> bool {
+    let (Ok((one, one_port)), Ok((other, other_port))) =
+        (split_host_port(one), split_host_port(other))
+    else {
+        return false;
+    };
+    // A name without a dot is too common.
+    let extends = |long: &str, short: &str| {
+        short.contains('.')
+            && short.parse::<IpAddr>().is_err()
+            && long
+                .strip_prefix(short)
+                .is_some_and(|domain| domain.starts_with('.'))
+    };
+    one_port == other_port && (one == other || extends(one, other) || extends(other, one))
 }
 
 /// The addresses that a member adds, one at a time, for an nsqd that it has reached at `nsqd_ip`.
@@ -98,6 +135,38 @@ mod tests {
             .each_ref()
             .map(|it| is_behind_balancer(it, &members));
         assert_eq!(found, [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_client_of_another_member_leads_only_to_its_own_machine() {
+        for (source, machine, expected) in [
+            ("10.0.0.7", "10.0.0.1", "10.0.0.7"),
+            ("127.0.0.1", "10.0.0.1", "10.0.0.1"),
+            ("::1", "127.0.0.1", "::1"),
+            ("127.0.0.1", "", "0.0.0.0"),
+        ] {
+            let found = translate_source(source.parse().unwrap(), machine.parse().ok());
+            assert_eq!(found.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn names_may_differ_only_by_a_search_domain() {
+        for (one, other, expected) in [
+            ("a:4160", "a:4160", true),
+            ("pod-0.lookup:4160", "pod-0.lookup.nsq.svc:4160", true),
+            (
+                "pod-0.lookup.nsq.svc.cluster.local:4160",
+                "pod-0.lookup.nsq.svc:4160",
+                true,
+            ),
+            ("pod-0.lookup:5160", "pod-0.lookup.nsq.svc:4160", false),
+            ("pod-0.lookup:4160", "pod-0.lookup2.nsq.svc:4160", false),
+            ("a:4160", "a.staging:4160", false),
+            ("10.0.0.1:4160", "10.0.0.1.example:4160", false),
+        ] {
+            assert_eq!(is_same_name(one, other), expected, "{one} {other}");
+        }
     }
 
     #[test]

@@ -8,7 +8,10 @@ use raftlookupd_raft::MemberStatus;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 use tokio::time::{Instant, sleep};
 
-use super::addresses::{is_behind_balancer, leads_to, offered_addresses, v1_addresses};
+use super::addresses::{
+    is_behind_balancer, is_replaceable, is_same_name, leads_to, offered_addresses,
+    translate_source, v1_addresses,
+};
 use super::candidates::{Attempt, Outcome};
 use crate::net::address::{is_loopback, port_of, split_host_port};
 use crate::nsqd::client::NsqdError;
@@ -99,13 +102,14 @@ impl<E: Environment> Adopter<'_, E> {
                 "several members announce this member's address, as behind a load balancer",
             );
         }
-        let client = environment.connect(&self.locate().await?).await?;
+        let client = environment.connect(&self.locate().await).await?;
         let nsqd_ip = environment.ip_of(&client);
         if !self
             .names_own_member(&client.lookupds().await?, nsqd_ip)
             .await
         {
-            return refuse("its list of lookupds has no address of a member that is away");
+            let reason = "its list of lookupds has no address that is known to belong to a member that is away";
+            return Err(Stop::Failed(Outcome::OtherLookupds, reason.into()));
         }
         let offered = offered_addresses(this_member, nsqd_ip);
         if offered.is_empty() {
@@ -146,7 +150,10 @@ impl<E: Environment> Adopter<'_, E> {
                     %error,
                     "cannot withdraw an address that an nsqd has not connected to; restart the nsqd if it is slow"
                 );
-                Ok(false)
+                Err(Stop::Failed(
+                    Outcome::Withdrawn,
+                    format!("it has not connected to {address}"),
+                ))
             }
         }
     }
@@ -197,34 +204,34 @@ impl<E: Environment> Adopter<'_, E> {
         }
     }
 
-    /// A source address means something only at the member that has seen it. Loopback stands for that member's machine.
-    async fn locate(&self) -> Result<Target, Stop> {
+    /// A source address means something only at the member that has seen it.
+    async fn locate(&self) -> Target {
         let mut target = self.attempt.target.clone();
-        let source = target.nsqd.remote_address.parse::<SocketAddr>();
-        if !source.is_ok_and(|source| is_loopback(source.ip())) {
-            return Ok(target);
+        if let Ok(mut source) = target.nsqd.remote_address.parse::<SocketAddr>() {
+            // A slow resolver must delay no other nsqd.
+            let member = self
+                .member(self.attempt.seen_by)
+                .filter(|_| is_loopback(source.ip()));
+            let machine = self.resolve(member.map_or("", |it| &it.peer_address)).await;
+            source.set_ip(translate_source(
+                source.ip(),
+                machine.first().map(SocketAddr::ip),
+            ));
+            target.nsqd.remote_address = source.to_string();
         }
-        let member = self.member(self.attempt.seen_by);
-        let machine = self.resolve(member.map_or("", |it| &it.peer_address)).await;
-        let Some(machine) = machine.first() else {
-            return refuse("it runs on its member's machine, whose name has no address");
-        };
-        if !is_loopback(machine.ip()) {
-            target.nsqd.remote_address = machine.to_string();
-        }
-        Ok(target)
+        target
     }
 
     /// Otherwise, the nsqd uses a load balancer or a tunnel, or belongs to another installation by now.
     async fn names_own_member(&self, list: &[String], nsqd_ip: IpAddr) -> bool {
         let own = self.members.iter().filter(|member| {
-            self.attempt.own_members.contains(&member.id)
-                && member.last_contact.is_some()
-                && !is_behind_balancer(member, &self.members)
+            self.attempt.own_members.contains(&member.id) && is_replaceable(member, &self.members)
         });
         let addresses = Vec::from_iter(own.flat_map(v1_addresses));
-        // The name of a dead member may no longer resolve.
-        if list.iter().any(|entry| addresses.contains(entry)) {
+        if list
+            .iter()
+            .any(|entry| addresses.iter().any(|own| is_same_name(entry, own)))
+        {
             return true;
         }
         let mut resolved = Vec::new();

@@ -6,20 +6,20 @@
 //!
 //! | the nsqd | this member |
 //! |---|---|
-//! | is stranded, and this process has met one of its members | tries it after 45 s, and 15 s later for each member whose turn comes first |
+//! | is stranded at a member that this process has met, and that is behind no load balancer | tries it after 45 s, and 15 s later for each member whose turn comes first |
 //! | cannot be reached, or its list names no absent member | tries it again after 45 s |
 //! | has not connected to an address that was added | waits twice as long each time, and gives up after eight times |
-//! | gets one new member after those 45 s | takes it for adopted |
-//! | gets new members in any other way | forgets it, because an operator has seen to it |
-//! | leaves the registry without having been adopted | forgets it |
-//! | loses its adopter | treats it as stranded again |
+//! | gets one new member after those 45 s, or a further one later | takes it for adopted, unless it knows better |
+//! | gets members in any other way, or connects to several at once | forgets it, because it has found them by itself |
+//! | leaves the registry before an adoption | forgets it |
+//! | loses its adopter | treats it as stranded again. After 100 s without a sign that it runs, it no longer reports it. |
 //! | has an own member that is back | forgets it once no adopter has had it for 10 s |
 //! | has only own members that were removed | forgets it, because their addresses may go to another installation |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::nsqd::repair::scheduler::{Target, Time};
@@ -39,6 +39,13 @@ const QUORUM_RETURN_DELAY: Duration = Duration::from_secs(10);
 /// A member that has just died still counts as present for some seconds.
 const FORGET_DELAY: Duration = Duration::from_secs(10);
 
+/// An nsqd connects to all its lookupds within this time.
+const MAX_GREETING_MS: UnixMillis = 10_000;
+
+/// By then, a restarted nsqd has normally been adopted again. One that has not responded has probably stopped for good, which
+/// must raise no alert.
+const LOST_REPORT_TIMEOUT: Duration = Duration::from_secs(100);
+
 /// Each withdrawn address has delayed the nsqd's commands for some seconds. The last attempt comes after about three hours.
 const MAX_WITHDRAWALS: u32 = 8;
 
@@ -54,8 +61,8 @@ pub(super) struct ClusterView {
     /// In order.
     pub(super) present: Vec<MemberId>,
     pub(super) away: Vec<MemberId>,
-    /// Those that have responded to this process. A copy of a data path has never met the members of its original.
-    pub(super) met: Vec<MemberId>,
+    /// Those whose nsqds this member may adopt.
+    pub(super) replaceable: Vec<MemberId>,
 }
 
 impl ClusterView {
@@ -78,7 +85,8 @@ impl ClusterView {
 /// What the registry has about an nsqd.
 #[derive(Debug)]
 pub(super) struct Attachments {
-    pub(super) members: Vec<MemberId>,
+    /// Each member, with the start of its last session.
+    pub(super) members: BTreeMap<MemberId, UnixMillis>,
     /// The nsqd as its last session has described it, with the member of that session.
     pub(super) newest: Option<(MemberId, Target)>,
 }
@@ -102,7 +110,9 @@ pub(super) enum Outcome {
     HasMember,
     /// No quorum has confirmed that the nsqd is stranded.
     Unconfirmed,
-    /// The attempt has failed before it changed the list.
+    /// Its list names no member that is away.
+    OtherLookupds,
+    /// The attempt has failed otherwise before it changed the list.
     Unchanged,
     /// The nsqd has not connected to the address that was added.
     Withdrawn,
@@ -113,7 +123,9 @@ pub(super) enum Status {
     /// The registry has it only at members that are away.
     Stranded,
     /// It was adopted, but the registry no longer has it.
-    Forgotten,
+    Lost,
+    /// The same, and it has probably stopped.
+    Gone,
     Adopted,
     /// It was adopted, and one of its own members is back.
     Returned,
@@ -139,7 +151,8 @@ struct Wait {
     turn_delay: Duration,
     due_at: Time,
     withdrawals: u32,
-    has_failed: bool,
+    /// How the last attempt has failed, if any has.
+    failure: Option<Outcome>,
 }
 
 /// The nsqds that are stranded or adopted.
@@ -226,30 +239,32 @@ impl Candidates {
         wait.withdrawals += u32::from(outcome == Outcome::Withdrawn);
         let delay = match outcome {
             Outcome::Unconfirmed => QUORUM_RETURN_DELAY + wait.turn_delay,
-            Outcome::Adopted | Outcome::HasMember | Outcome::Unchanged => ADOPTION_DELAY,
             Outcome::Withdrawn => ADOPTION_DELAY * (1 << wait.withdrawals),
+            Outcome::Adopted | Outcome::HasMember | Outcome::OtherLookupds | Outcome::Unchanged => {
+                ADOPTION_DELAY
+            }
         };
         wait.due_at = wait.due_at.max(now + delay);
-        matches!(outcome, Outcome::Unchanged | Outcome::Withdrawn)
-            && !std::mem::replace(&mut wait.has_failed, true)
+        matches!(
+            outcome,
+            Outcome::OtherLookupds | Outcome::Unchanged | Outcome::Withdrawn
+        ) && wait.failure.replace(outcome).is_none()
     }
 }
 
 impl Candidate {
-    /// Returns `None` unless the nsqd is stranded at a member that this process has met.
+    /// Returns `None` unless the nsqd is stranded, and may be adopted.
     fn new(attachments: &Attachments, cluster: &ClusterView) -> Option<Candidate> {
         let (seen_by, target) = attachments.newest.clone()?;
-        let members = &attachments.members;
-        let is_candidate = members.iter().any(|member| cluster.met.contains(member))
-            && !members
-                .iter()
-                .any(|member| cluster.present.contains(member));
+        let members = || attachments.members.keys();
+        let is_candidate = members().any(|member| cluster.replaceable.contains(member))
+            && !members().any(|member| cluster.present.contains(member));
         is_candidate.then(|| Candidate {
             attempt: Attempt {
                 target,
                 this_member: cluster.this_member,
                 seen_by,
-                own_members: members.clone(),
+                own_members: members().copied().collect(),
             },
             adopters: BTreeSet::new(),
             adopted_at: None,
@@ -263,39 +278,61 @@ impl Candidate {
     fn next_status(
         &mut self,
         now: Time,
-        attached: &[MemberId],
+        attached: &BTreeMap<MemberId, UnixMillis>,
         cluster: &ClusterView,
     ) -> Option<Status> {
+        self.attempt
+            .own_members
+            .retain(|member| cluster.has_member(member));
+        let mut others = attached.clone();
+        others.retain(|id, _| cluster.has_member(id) && !self.attempt.own_members.contains(id));
+        if self.attempt.own_members.is_empty() || !self.are_adopters(now, &others) {
+            return None;
+        }
+        self.adopters.extend(others.keys());
+        self.adopted_at = self.adopted_at.max((!others.is_empty()).then_some(now));
         let is_present = |member: &MemberId| cluster.present.contains(member);
-        let own = &mut self.attempt.own_members;
-        own.retain(|member| cluster.has_member(member));
-        let is_new = |member: &MemberId| {
-            !own.contains(member) && !self.adopters.contains(member) && cluster.has_member(member)
-        };
-        let new = Vec::from_iter(attached.iter().copied().filter(is_new));
-        let may_be_adoption =
-            |wait: &Wait| now + MAX_OBSERVATION_DELAY >= wait.since + ADOPTION_DELAY;
-        match new[..] {
-            [] => {}
-            [adopter] if self.wait.as_ref().is_some_and(may_be_adoption) => {
-                self.adopters.insert(adopter);
-            }
-            _ => return None,
-        }
-        if attached.iter().any(|member| self.adopters.contains(member)) {
-            self.adopted_at = Some(now);
-        }
-        if own.is_empty() {
-            None
-        } else if own.iter().any(is_present) {
+        if self.attempt.own_members.iter().any(is_present) {
             // The adopter's address stays in the list, and is needed again if that member fails once more.
             (now < self.adopted_at? + FORGET_DELAY).then_some(Status::Returned)
-        } else if attached.iter().any(is_present) {
+        } else if others.keys().any(is_present) {
             Some(Status::Adopted)
         } else if attached.is_empty() {
-            (!self.adopters.is_empty()).then_some(Status::Forgotten)
+            self.status_outside_registry(now)
         } else {
             Some(Status::Stranded)
+        }
+    }
+
+    /// Whether the nsqd has these sessions only because its list was changed while it ran.
+    fn are_adopters(&self, now: Time, sessions: &BTreeMap<MemberId, UnixMillis>) -> bool {
+        let starts = || sessions.values().copied();
+        let spread = starts().max().unwrap_or(0) - starts().min().unwrap_or(0);
+        match Vec::from_iter(sessions.keys())[..] {
+            [] => true,
+            [member] if self.adopters.contains(member) => true,
+            [member] => self.wait.as_ref().is_some_and(|wait| {
+                now + MAX_OBSERVATION_DELAY >= wait.since + ADOPTION_DELAY
+                    && wait.failure != Some(Outcome::OtherLookupds)
+                    && (*member != self.attempt.this_member || self.is_being_tried)
+            }),
+            // The later ones come from further adoptions, or from `nsqds update`.
+            _ => spread > MAX_GREETING_MS && !self.adopters.is_empty(),
+        }
+    }
+
+    fn status_outside_registry(&self, now: Time) -> Option<Status> {
+        let Some(wait) = &self.wait else {
+            return Some(Status::Lost);
+        };
+        // If the nsqd connects just as an address is withdrawn, the close of that session removes it from the registry.
+        let was_changed = !self.adopters.is_empty() || self.is_being_tried || wait.withdrawals > 0;
+        match wait.failure {
+            _ if !was_changed => None,
+            Some(Outcome::OtherLookupds) => None,
+            Some(Outcome::Withdrawn) => Some(Status::Lost),
+            _ if now < wait.since + LOST_REPORT_TIMEOUT => Some(Status::Lost),
+            _ => Some(Status::Gone),
         }
     }
 }
@@ -307,7 +344,7 @@ impl Wait {
             turn_delay,
             due_at: now + ADOPTION_DELAY + turn_delay,
             withdrawals: 0,
-            has_failed: false,
+            failure: None,
         }
     }
 

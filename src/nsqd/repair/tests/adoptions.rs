@@ -231,6 +231,46 @@ async fn an_nsqd_that_was_given_all_members_is_no_longer_named() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_adopted_nsqd_that_was_only_updated_is_still_named() {
+    let (world, nsqd) = strand_nsqd().await;
+    world.run_for(70_000).await;
+    world.state().nsqds[nsqd].lookupds = [0, 1, 2].map(v1_address).into();
+    world.dial_lookupds(nsqd);
+    world.run_for(2_000).await;
+    assert_eq!(reports(&world), [(1, 0); 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_adopted_nsqd_that_stops_for_good_raises_no_alert_but_may_return() {
+    let (world, nsqd) = strand_nsqd().await;
+    world.run_for(55_000).await;
+    restart_nsqd(&world, nsqd, &[v1_address(0)]);
+    world.state().nsqds[nsqd].fault = Fault::Hangs;
+    world.run_for(110_000).await;
+    assert_eq!(reports(&world), [(0, 0); 2]);
+    world.state().nsqds[nsqd].fault = Fault::None;
+    world.run_for(55_000).await;
+    assert_eq!(reports(&world), [(1, 0); 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_reconnection_through_a_load_balancer_is_no_adoption() {
+    for (is_announced, millis) in [(true, 46_000), (false, 70_000)] {
+        let world = World::start(0, "");
+        world.state().cluster.balancer = is_announced.then_some("balancer:4160");
+        let nsqd = start_nsqd(&world, "balancer:4160", 0);
+        world.run_for(5_000).await;
+        world.restart_member(0, FOREVER).await;
+        world.run_for(millis).await;
+        world.connect_to(nsqd, 1);
+        world.run_for(2_000).await;
+        assert_eq!(reports(&world), [(0, 0); 2]);
+        assert_eq!(count_requests(&world, nsqd, "put lookupds"), 0);
+        world.end();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_nsqd_of_a_removed_member_is_not_adopted_again() {
     let (world, nsqd) = strand_nsqd().await;
     world.run_for(55_000).await;

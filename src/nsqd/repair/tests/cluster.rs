@@ -119,6 +119,8 @@ pub(super) struct Cluster {
     pub(super) commit_delay: Duration,
     /// The times at which a member was killed or cut off.
     pub(super) failures: Vec<Instant>,
+    /// The address that all members announce, if any.
+    pub(super) balancer: Option<&'static str>,
     monitor: MemberMonitor,
     settings: OwnerSettings,
     started_at: Instant,
@@ -149,6 +151,7 @@ impl Cluster {
             log: Log::new(),
             commit_delay: Duration::ZERO,
             failures: Vec::new(),
+            balancer: None,
             monitor: MemberMonitor::new(),
             settings,
             started_at: Instant::now(),
@@ -183,7 +186,7 @@ impl Cluster {
             id: node.member.id,
             name: format!("m{index}"),
             peer_address: format!("{}:4162", member_ip(index)),
-            tcp_address: Some(v1_address(index)),
+            tcp_address: Some(self.balancer.map_or(v1_address(index), String::from)),
             last_contact: (index != viewer && !node.is_stranger).then(|| silence(index)),
             ..MemberStatus::default()
         };
