@@ -19,11 +19,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join};
 use raftlookupd_raft::{
     LogRateLimiter, Networks, NodeHandle, StartupStatus, Tasks, registration_timeout,
 };
 use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::local_token::LocalToken;
@@ -63,6 +64,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A member that is still catching up this long after its start serves its older registry. Soon afterwards, it would
 /// respond from its sessions alone, and nsqds would trust those shorter lists.
 const OLD_REGISTRY_DELAY: Duration = NO_REGISTRY_DELAY.saturating_sub(Duration::from_millis(100));
+
+/// However long a start has taken, the other members get this long to show that they have kept running.
+const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
+
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs a member until `stop` is cancelled. HTTP requests may change the level of `log`.
 ///
@@ -124,10 +130,10 @@ async fn run_with(
         panics,
     };
     let live = async {
-        let node = supervisor
+        let (node, address) = supervisor
             .supervise(member.start(listeners.data_path, &peers))
             .await?;
-        member.spawn_node_tasks(&node, &mut supervisor.tasks);
+        member.spawn_node_tasks(&node, address, &mut supervisor.tasks);
         supervisor
             .supervise(async { Err(Error::Fatal(node.wait_for_fatal_error().await)) })
             .await
@@ -286,42 +292,65 @@ impl Member {
         &mut self,
         data_path: DataPathCandidates,
         peers: &PeerInterface,
-    ) -> Result<NodeHandle> {
+    ) -> Result<(NodeHandle, AnnouncedAddress)> {
         let config = |data_path| node_config(&self.config, peers, data_path);
         let (node, dir) = start_node(&data_path, config, &self.owner, &peers.startup).await?;
         data_path.log_choice(&self.config, &dir);
         log_summary(&self.config, &node);
         self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
+        let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
+        let address_write = address.begin(&self.owner);
         if let Some(repair) = &self.repair {
             repair.open_data_path(&dir).await;
         }
-        let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
         let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
+        let catch_up = async {
+            tokio::select! {
+                () = node.wait_until_caught_up() => {}
+                () = sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
+            }
+        };
         tokio::select! {
-            () = node.wait_until_caught_up() => {}
-            () = tokio::time::sleep(serve_in), if node.has_registry() => node.fail_barriers_fast(),
+            _ = join(catch_up, self.check_inherited_nsqds(&node, serve_in)) => {}
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
-        address.unlist_former_nsqds(&node);
+        // A member that has merely moved must list all nsqds in its first response.
+        self.owner.observe_peers(&node);
         self.local_token.set_data_path(&dir);
         self.loaded.send_replace(Some(node.clone()));
         // Only now, because a start that fails must change nothing on disk, and a slow disk must delay no lookup.
-        self.update_files(node.clone(), dir, address).await;
-        Ok(node)
+        self.update_files(dir, address.clone()).await;
+        if let Some(write) = address_write {
+            // It must not overwrite the settled address.
+            let _ = write.await;
+        }
+        Ok((node, address))
+    }
+
+    /// Finds out whether another member has kept running. The registry is due to be served in `serve_in`.
+    async fn check_inherited_nsqds(&self, node: &NodeHandle, serve_in: Duration) {
+        let has_any_kept_running = || node.peer_processes().has_any_kept_running;
+        let meet_peers = async {
+            while !has_any_kept_running() && !node.is_caught_up() {
+                sleep(PEER_POLL_INTERVAL).await;
+            }
+        };
+        let wait = serve_in.max(MIN_PEER_TIMEOUT);
+        let _ = timeout(wait, meet_peers).await;
     }
 
     /// Brings the files beside the member's data up to date. The member can run without them.
-    async fn update_files(&self, node: NodeHandle, dir: PathBuf, address: AnnouncedAddress) {
+    async fn update_files(&self, dir: PathBuf, address: AnnouncedAddress) {
         let has_repairs = self.repair.is_some();
         let updated = tokio::task::spawn_blocking(move || {
             if !has_repairs {
                 pause_file::discard_notes(&dir);
             }
-            address.store(&node)
+            address.remove_former_token()
         });
         if let Ok(Err(error)) = updated.await {
-            tracing::warn!(%error, "could not store the announced V1 address; the next start tries again");
+            tracing::warn!(%error, "could not remove the token that the member had at its former address");
         }
         if self.config.auth_file.is_none()
             && let Err(error) = self.local_token.hash().await
@@ -330,7 +359,8 @@ impl Member {
         }
     }
 
-    fn spawn_node_tasks(&self, node: &NodeHandle, tasks: &mut Tasks) {
+    fn spawn_node_tasks(&self, node: &NodeHandle, address: AnnouncedAddress, tasks: &mut Tasks) {
+        tasks.spawn_finite(address.store_when_settled(self.owner.clone()));
         tasks.spawn(self.settings_exchange.clone().run(node.clone()));
         if let Some(schedule) = self.config.backup_schedule() {
             let backups = ScheduledBackups {
@@ -442,7 +472,7 @@ fn spawn_systemd_notifier(
 }
 
 async fn shut_down_node(node: NodeHandle) {
-    let closed = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await;
+    let closed = timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await;
     if closed.is_err() {
         tracing::warn!("the registry did not close in time; no acknowledged data is lost");
     }

@@ -15,6 +15,16 @@ use tokio::sync::Notify;
 /// The nsqds that have no session, each with the time at which its last session ended.
 pub type DisconnectTimes = BTreeMap<Arc<ProducerId>, UnixMillis>;
 
+/// The processes of the other members that have accepted this one, or that this one has accepted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerProcesses {
+    /// Whether an earlier process of this member already knew one of them. Copies of data paths, single members and
+    /// members that have all restarted find no such process.
+    pub has_any_kept_running: bool,
+    /// When each of them started, on its own wall clock.
+    pub started_at: BTreeMap<MemberId, UnixMillis>,
+}
+
 /// The space left in a batch.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchBudget {

@@ -65,6 +65,7 @@
 //! | When does this member delete a name by itself? | the table in `leftovers` |
 //! | When do the channels of an ephemeral topic outlive it? | the table in `ephemeral_topics` |
 //! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
+//! | What does a member list after its address has changed? | the tables in `new_address` |
 //!
 //! # Rules
 //! - A read-only member proposes only changes that unlist something. `Attach`, `Claim` and a reactivation wait until it
@@ -110,6 +111,7 @@ mod grace_period;
 mod inherited;
 mod invariants;
 mod leftovers;
+mod new_address;
 mod outage;
 mod producer;
 mod queries;
@@ -133,6 +135,8 @@ use batches::Batches;
 use ephemeral_topics::LackedTopics;
 use inherited::InheritedAttachments;
 use leftovers::Leftovers;
+use new_address::NewAddress;
+pub use new_address::StartAtNewAddress;
 use outage::OutageState;
 pub use outage::pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::ProducerState;
@@ -160,6 +164,9 @@ pub struct Owner {
     sessions: Sessions,
     producers: SortedHashMap<Arc<ProducerId>, ProducerState>,
     inherited: InheritedAttachments,
+    new_address: Option<NewAddress>,
+    /// Rises when `new_address` begins or ends.
+    address_revision: u64,
     batches: Batches,
     waiting: WaitingCommands,
     receipts: ReceiptQueue,
@@ -202,6 +209,8 @@ impl Owner {
             sessions: Sessions::default(),
             producers: SortedHashMap::default(),
             inherited: InheritedAttachments::default(),
+            new_address: None,
+            address_revision: 0,
             batches: Batches::default(),
             waiting: WaitingCommands::default(),
             receipts: ReceiptQueue::default(),

@@ -39,6 +39,7 @@ mod cluster {
 }
 
 mod disk {
+    mod copies;
     mod data_paths;
     mod full_disk;
     #[cfg(target_os = "linux")]

@@ -6,6 +6,7 @@
 mod display;
 mod driver;
 mod limits;
+mod new_addresses;
 mod script;
 mod simulation;
 mod slow_commits;

@@ -24,7 +24,7 @@ use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProg
 use crate::node::Node;
 use crate::node::status::{MemberStatus, NodeMetrics, Status};
 use crate::offline::backup::{self, BackupSource, ReadyBackup};
-use crate::owner::SharedOwner;
+use crate::owner::{PeerProcesses, SharedOwner};
 use crate::read::catch_up::has_registry;
 use crate::runtime::RaftRuntime;
 use crate::write::requests::SubmittedEvent;
@@ -118,19 +118,9 @@ impl NodeHandle {
         self.node.barrier.fail_fast();
     }
 
-    /// Treats all nsqds that earlier processes of this member had as disconnected, unless they have reconnected.
-    pub fn disconnect_inherited_nsqds(&self) {
-        let member = self.node.own_membership.id;
-        let nsqds = self.read(|db| db.attached_producers(member));
-        self.node.uncommitted_disconnects.add(nsqds, self.now());
-    }
-
-    /// Blocks until the disconnects that are not committed yet would survive a restart.
-    ///
-    /// # Errors
-    /// [`Error::Storage`] if they cannot be stored.
-    pub fn store_uncommitted_disconnects(&self) -> Result<()> {
-        self.node.uncommitted_disconnects.persist_all()
+    /// The processes of the other members that this one has verified since its start.
+    pub fn peer_processes(&self) -> PeerProcesses {
+        self.node.verifier.processes()
     }
 
     /// Whether this member has a registry that was once complete, however old it is.

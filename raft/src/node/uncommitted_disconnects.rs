@@ -79,12 +79,6 @@ impl UncommittedDisconnects {
         }
     }
 
-    /// Adds disconnects at this time for those of these nsqds that have no session.
-    pub(crate) fn add(&self, nsqds: Vec<ProducerId>, at: UnixMillis) {
-        let disconnects = nsqds.into_iter().map(|id| (Arc::new(id), at));
-        self.owner.lock().restore_disconnects(disconnects.collect());
-    }
-
     /// Stores all uncommitted disconnects, however recent.
     pub(crate) fn persist_all(&self) -> Result<()> {
         self.persist(false)

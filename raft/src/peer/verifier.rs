@@ -34,6 +34,7 @@ use raftlookupd_storage::record_file::RecordFile;
 use raftlookupd_storage::registry::values::MemberId;
 use tokio::time::Instant;
 
+use crate::owner::PeerProcesses;
 use crate::peer::connection::{Connector, DialError, HandshakeOutcome, dial_as_guest};
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
 use crate::peer::identity::handshake::{
@@ -161,6 +162,10 @@ impl PeerVerifier {
     /// Whether the process with this boot id is the verified process of the member.
     pub(crate) fn is_verified(&self, id: MemberId, boot_id: u64) -> bool {
         self.known_peers().is_verified(id, boot_id)
+    }
+
+    pub(crate) fn processes(&self) -> PeerProcesses {
+        self.known_peers().processes()
     }
 
     /// The software of the members that were reached since this process started.

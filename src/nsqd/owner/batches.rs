@@ -184,6 +184,7 @@ impl Owner {
         (!self.batches.producer_queue.is_empty()
             || !self.receipts.is_empty()
             || self.can_create_orphans()
+            || self.has_nsqds_to_close()
             || self.can_delete_leftovers())
             && self.batches.has_room()
     }

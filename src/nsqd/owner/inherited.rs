@@ -78,6 +78,11 @@ impl InheritedAttachments {
 }
 
 impl Owner {
+    /// Whether responses may have to omit nsqds that earlier incarnations, or the original of a copy, have recorded.
+    pub(super) fn omits_inherited(&self) -> bool {
+        self.inherited.has_disconnects() || self.may_be_copy()
+    }
+
     pub(super) fn detach_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {
         // Before the first batch of this incarnation is applied, the clock may not be the cluster's.
         if !local.is_first_batch_applied(db) {

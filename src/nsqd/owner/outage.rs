@@ -103,11 +103,11 @@ impl OutageState {
 }
 
 impl Owner {
-    /// Whether any producer is overdue, has left orphans, or has disconnected from an earlier incarnation.
+    /// Whether any producer is overdue, has left orphans, or is inherited and must be omitted.
     pub fn has_overdue(&self) -> bool {
         !self.outage.overdue.all().is_empty()
             || self.outage.orphans.len() > 0
-            || self.inherited.has_disconnects()
+            || self.omits_inherited()
     }
 
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also
@@ -119,6 +119,7 @@ impl Owner {
             + self.batches.revision()
             + self.outage.revision()
             + self.inherited.revision()
+            + self.address_revision
     }
 
     /// The number of attachments, topics and channels that could not be committed in time.

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::event::NO_CONNECTION;
 use super::values::{MemberId, ProducerId, Requester, UnixMillis};
 
 /// One change, as the history remembers it. Equal at all members.
@@ -115,6 +116,12 @@ impl HistoryEntry {
             cause,
             change: None,
         }
+    }
+
+    /// Whether the entry is about a connection that [never existed](NO_CONNECTION).
+    pub(super) fn is_without_connection(&self) -> bool {
+        matches!(self.action, Action::Connected | Action::Disconnected)
+            && matches!(&self.cause, Cause::Nsqd(Some(address)) if address == NO_CONNECTION)
     }
 
     /// The entry as queries return it: with the real cause in place of a member's [stand-in](Requester::member).

@@ -34,6 +34,11 @@ pub(crate) fn new_boot_id(wall_clock: UnixMillis, random: u64) -> u64 {
     (wall_clock << RANDOM_BITS) | (random % (1 << RANDOM_BITS))
 }
 
+/// The wall clock from which a running process has made its boot id.
+pub(crate) fn boot_time(boot_id: u64) -> UnixMillis {
+    boot_id >> RANDOM_BITS
+}
+
 /// The latest vote and log position that a member has acknowledged. The log index is compared only under the same
 /// leader, since a later leader may have replaced entries. One term can have several successive leaders, because
 /// openraft's `single-term-leader` feature is off.

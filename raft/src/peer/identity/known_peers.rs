@@ -10,7 +10,8 @@ use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::identity::boot_history::{AckWatermark, PeerRecord};
+use crate::owner::PeerProcesses;
+use crate::peer::identity::boot_history::{AckWatermark, PeerRecord, boot_time};
 use crate::types::LeaderId;
 
 /// Another member, as known to this one.
@@ -60,13 +61,26 @@ impl StoredPeers {
 pub(crate) struct KnownPeers {
     stored: StoredPeers,
     verified: BTreeMap<MemberId, u64>,
+    /// What was stored when this process started.
+    inherited: StoredPeers,
+    /// Whether one of those processes has been verified again.
+    has_any_kept_running: bool,
 }
 
 impl KnownPeers {
     pub(crate) fn from_stored(stored: StoredPeers) -> Self {
         KnownPeers {
+            inherited: stored.clone(),
             stored,
-            verified: BTreeMap::new(),
+            ..KnownPeers::default()
+        }
+    }
+
+    pub(crate) fn processes(&self) -> PeerProcesses {
+        let verified = self.verified.iter();
+        PeerProcesses {
+            has_any_kept_running: self.has_any_kept_running,
+            started_at: verified.map(|(id, boot)| (*id, boot_time(*boot))).collect(),
         }
     }
 
@@ -136,6 +150,8 @@ impl KnownPeers {
     /// Marks a recorded process as verified. Its predecessor is no longer accepted.
     pub(crate) fn mark_verified(&mut self, id: MemberId, boot_id: u64) {
         self.verified.insert(id, boot_id);
+        let inherited = self.inherited.0.get(&id);
+        self.has_any_kept_running |= inherited.is_some_and(|peer| peer.boot_id == boot_id);
     }
 
     /// Raises the watermark of a member's verified process. Returns whether the watermark has changed.
@@ -154,6 +170,7 @@ mod tests {
     mod model;
 
     use super::*;
+    use crate::peer::identity::boot_history::new_boot_id;
 
     fn watermark_at(term: u64, next_index: u64) -> AckWatermark {
         AckWatermark::new(LeaderId::new(term, 1), next_index)
@@ -170,6 +187,26 @@ mod tests {
         assert!(peers.is_verified(3, 7));
         let restarted = KnownPeers::from_stored(peers.to_stored());
         assert_eq!(Vec::from_iter(restarted.iter().map(|(id, _)| id)), [2]);
+    }
+
+    #[test]
+    fn only_a_process_that_an_earlier_one_knew_has_kept_running() {
+        let meet = |peers: &mut KnownPeers, id, started_at| {
+            let boot_id = new_boot_id(started_at, 7);
+            peers.record_process(id, boot_id, "b", "b:1");
+            peers.mark_verified(id, boot_id);
+            assert_eq!(peers.processes().started_at[&id], started_at);
+            peers.processes().has_any_kept_running
+        };
+        let mut peers = KnownPeers::default();
+        assert!(
+            !meet(&mut peers, 2, 100) && !meet(&mut peers, 2, 100) && !meet(&mut peers, 3, 100)
+        );
+        let mut later = KnownPeers::from_stored(peers.to_stored());
+        assert_eq!(later.processes(), PeerProcesses::default());
+        assert!(!meet(&mut later, 2, 200) && meet(&mut later, 3, 100));
+        // It is the next member of a rolling restart.
+        assert!(meet(&mut later, 3, 300));
     }
 
     #[test]

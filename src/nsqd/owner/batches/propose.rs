@@ -106,6 +106,11 @@ impl Owner {
         }
         let has_deletions = !deletions.is_empty();
         builder.events.append(&mut deletions);
+        if self.batches.has_room() && builder.has_room() {
+            let room = budget.max_bytes - builder.bytes;
+            let mut closes = self.propose_closes(local, sequence, room, db);
+            builder.events.append(&mut closes);
+        }
         if !builder.events.is_empty() {
             self.batches.in_flight.push_back(InFlightBatch {
                 sequence,

@@ -18,6 +18,7 @@
 //! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
 //! | the same, and it or a successor has connected since | yes, until the new session registers the topic |
 //! | there is no quorum, the registry has a close that still counts, and the nsqd has no live session here | yes, with all its topics |
+//! | this member may be a copy, and the nsqd has no live session here | yes, with all its topics |
 //! | otherwise, for example after the session has ended by this member's own decision or restart | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;
@@ -170,15 +171,17 @@ impl Owner {
         })
     }
 
-    /// Whether responses must omit an nsqd altogether, because a close counts that the registry has not acted on.
+    /// Whether responses must omit an nsqd altogether, because a close counts that the registry has not acted on, or
+    /// because it may be the original's.
     pub(super) fn is_disconnected(
         &self,
         id: &ProducerId,
         db: &RegistrationDb,
         has_quorum: bool,
     ) -> bool {
-        if !has_quorum && db.last_disconnect(id).is_some() && self.wanted(id, db).is_none() {
-            // Only a member that can commit keeps such an nsqd listed, and this member knows of none.
+        // Only a member that can commit keeps an nsqd listed after a close, and without a quorum this member knows of none.
+        let needs_session = !has_quorum && db.last_disconnect(id).is_some() || self.may_be_copy();
+        if needs_session && self.wanted(id, db).is_none() {
             return true;
         }
         // The nsqd has closed its last session here, and this incarnation or an earlier one could not commit that in time.

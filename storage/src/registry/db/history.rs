@@ -161,7 +161,8 @@ impl RegistrationDb {
             .filter(|(number, entry)| filter.matches(*number, entry))
             .collect();
         let restarts = self.history.absences_of_restarts();
-        found.retain(|(number, _)| !restarts.contains(number));
+        found
+            .retain(|(number, entry)| !restarts.contains(number) && !entry.is_without_connection());
         if filter.is_distinct {
             let repetitions = self.history.repetitions();
             found.retain(|(number, _)| !repetitions.contains(number));

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::RegistrationDb;
+use crate::registry::event::NO_CONNECTION;
 use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral};
 
@@ -46,6 +47,19 @@ impl RegistrationDb {
             active: row.active,
             vacant: self.vacant_since.contains_key(&number),
         })
+    }
+
+    /// The present members to which a producer is connected, each with the time of the IDENTIFY.
+    pub fn present_connections(
+        &self,
+        producer: &ProducerId,
+    ) -> impl Iterator<Item = (MemberId, UnixMillis)> {
+        self.attachments_of(producer)
+            .filter(|(_, number)| self.is_present(*number))
+            .filter_map(|(_, number)| self.attachments.get(&number))
+            // A reader can come between such an attachment and its end.
+            .filter(|attachment| attachment.row.remote_address != NO_CONNECTION)
+            .map(|attachment| (attachment.row.member, attachment.row.at))
     }
 
     /// Whether a producer's claim at a member is recorded.
