@@ -62,7 +62,6 @@ services:
       --lookupd-tcp-address=lookupd-a:4160
       --lookupd-tcp-address=lookupd-b:4160
       --lookupd-tcp-address=lookupd-c:4160
-    # Without this volume, the nsqd would have to stop before the members: see docs/limits.md.
     volumes: ["nsqd:/data"]
     ports: ["127.0.0.1:4150:4150", "127.0.0.1:4151:4151"]
 

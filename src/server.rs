@@ -42,6 +42,7 @@ use crate::net::address::join_host_port;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
+use crate::nsqd::repair::emptied::CHECK_TIMEOUT;
 use crate::nsqd::repair::live::LiveEnvironment;
 use crate::nsqd::repair::warnings::REPAIRS_OFF_NOTICE;
 use crate::nsqd::repair::{ChannelRepair, pause_file};
@@ -153,6 +154,7 @@ struct Member {
     metrics: Arc<Metrics>,
     owner: OwnerHandle,
     repair: Option<Arc<ChannelRepair>>,
+    max_visits: usize,
     broadcast_check: Arc<BroadcastCheck>,
     settings_exchange: SettingsExchange,
     local_token: Arc<LocalToken>,
@@ -213,6 +215,7 @@ impl Member {
             metrics,
             owner,
             repair,
+            max_visits: limits.visits,
             broadcast_check,
             settings_exchange,
             local_token: Arc::default(),
@@ -328,7 +331,8 @@ impl Member {
         Ok((node, address))
     }
 
-    /// Finds out whether another member has kept running. The registry is due to be served in `serve_in`.
+    /// Finds out whether another member has kept running. If none has, no member has seen nsqds stop meanwhile, so this one
+    /// asks them. The registry is due to be served in `serve_in`.
     async fn check_inherited_nsqds(&self, node: &NodeHandle, serve_in: Duration) {
         let has_any_kept_running = || node.peer_processes().has_any_kept_running;
         let meet_peers = async {
@@ -336,8 +340,17 @@ impl Member {
                 sleep(PEER_POLL_INTERVAL).await;
             }
         };
-        let wait = serve_in.max(MIN_PEER_TIMEOUT);
+        let wait = serve_in.saturating_sub(CHECK_TIMEOUT).max(MIN_PEER_TIMEOUT);
         let _ = timeout(wait, meet_peers).await;
+        // A copy lists none of them anyway, and must leave the original's nsqds alone.
+        if let Some(repair) = &self.repair
+            && !has_any_kept_running()
+            && !self.owner.may_be_copy()
+        {
+            repair
+                .unlist_emptied_nsqds(node, &self.owner, self.max_visits)
+                .await;
+        }
     }
 
     /// Brings the files beside the member's data up to date. The member can run without them.

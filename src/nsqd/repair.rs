@@ -12,6 +12,7 @@
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
 //! - `adoption` adds this member to the lookupds of an nsqd whose members are all away.
 //! - `registry` finds the channels of a topic, and the gaps.
+//! - `emptied` finds the nsqds that have lost their disks while no member ran.
 //! - `warnings` tells operators at which members repairs are off or fail. PURE.
 //! - `environment` is all that the repair needs of the rest of the member. `live` implements it with the help of
 //!   `address` and `pause_file`, and the tests simulate it.
@@ -29,6 +30,7 @@
 
 mod address;
 mod adoption;
+pub(crate) mod emptied;
 mod environment;
 pub(crate) mod live;
 pub(crate) mod pause_file;

@@ -57,6 +57,7 @@ mod http {
 }
 
 mod nsqd {
+    mod emptied;
     mod pending;
     mod receipts;
     mod repairs;

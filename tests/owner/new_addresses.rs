@@ -456,3 +456,33 @@ fn a_copy_waits_for_the_nsqds_that_only_another_copy_has() {
     world.run(2_000);
     world.assert_settled();
 }
+
+#[test]
+fn an_emptied_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
+    let mut world = World::new(0, &[3], 0);
+    world.expected = Expected::Anything;
+    let restart = |world: &mut World, ids: &[MemberId], reconnect_ms| {
+        world.ids().into_iter().for_each(|id| world.stop(id));
+        ids.iter().for_each(|id| world.start(*id, reconnect_ms));
+    };
+    for id in world.ids() {
+        world.machine(id).nsqds = vec!["emptied".into(), "kept".into()];
+    }
+    restart(&mut world, &[1, 2, 3], 0);
+    world.run(3_000);
+    restart(&mut world, &[1, 2], 15_000);
+    let now = world.now;
+    let member = &mut world.machine(1).process.as_mut().unwrap().member;
+    member
+        .owner
+        .unlist_emptied(producer("emptied"), now - 1_000, now);
+    let hosts = world.hosts();
+    for _ in 0..70 {
+        assert_eq!(world.listings(1, &hosts), [[false; 2], [true; 2]]);
+        world.run(STEP_MS);
+    }
+    assert_eq!(world.listings(2, &hosts), [[false; 2], [true; 2]]);
+    world.run(10_000);
+    world.expected = Expected::All(hosts);
+    world.run(STEP_MS);
+}

@@ -1,5 +1,6 @@
 //! Removes the attachments of earlier incarnations whose nsqds have disconnected, or do not return. PURE.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftlookupd_raft::owner::DisconnectTimes;
@@ -29,6 +30,8 @@ pub(super) struct InheritedAttachments {
     /// Disconnects that an earlier incarnation could not commit. If they were forgotten, these nsqds would be listed
     /// again, and would get a new grace period.
     uncommitted_disconnects: Tracked<DisconnectTimes>,
+    /// The nsqds that have restarted with an empty disk, each with the time of its previous process's last connection.
+    emptied: Tracked<BTreeMap<ProducerId, UnixMillis>>,
     grace: GracePeriod,
     /// The grace period has expired for nsqds whose last session ended at or before this time.
     grace_cutoff: UnixMillis,
@@ -63,12 +66,29 @@ impl InheritedAttachments {
         })
     }
 
-    pub(super) fn has_disconnects(&self) -> bool {
-        !self.uncommitted_disconnects.is_empty()
+    /// Whether the registry has only the attachments of a process that an emptied nsqd has replaced. They can look present
+    /// until the restarts of their members are recorded, so the close alone would not unlist the nsqd.
+    pub(super) fn is_emptied(&self, id: &ProducerId, db: &RegistrationDb) -> bool {
+        self.emptied.get(id).is_some_and(|connected_at| {
+            let newest = db.attachment_times(id).max();
+            newest.is_some_and(|at| at <= *connected_at)
+        })
+    }
+
+    /// Forgets the emptied nsqds that have expired, or have connected to any member.
+    pub(super) fn forget_emptied(&mut self, db: &RegistrationDb) {
+        let ended = self.emptied.keys().filter(|id| !self.is_emptied(id, db));
+        for id in Vec::from_iter(ended.cloned()) {
+            self.emptied.edit().remove(&id);
+        }
+    }
+
+    fn has_disconnects(&self) -> bool {
+        !self.uncommitted_disconnects.is_empty() || !self.emptied.is_empty()
     }
 
     pub(super) fn revision(&self) -> u64 {
-        self.uncommitted_disconnects.revision()
+        self.uncommitted_disconnects.revision() + self.emptied.revision()
     }
 
     /// Forgets the disconnect of this nsqd that an earlier incarnation has left, and returns its time.
@@ -81,6 +101,13 @@ impl Owner {
     /// Whether responses may have to omit nsqds that earlier incarnations, or the original of a copy, have recorded.
     pub(super) fn omits_inherited(&self) -> bool {
         self.inherited.has_disconnects() || self.may_be_copy()
+    }
+
+    /// Treats an nsqd as closed at `now`, because the process that has last connected at `connected_at` was replaced by one
+    /// with an empty disk.
+    pub fn unlist_emptied(&mut self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
+        self.restore_disconnects([(Arc::new(id.clone()), now)].into());
+        self.inherited.emptied.edit().insert(id, connected_at);
     }
 
     pub(super) fn detach_abandoned(&mut self, local: LocalMember, db: &RegistrationDb) {

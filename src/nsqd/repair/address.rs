@@ -46,6 +46,16 @@ impl NsqdConnector {
     }
 
     pub(super) async fn connect(&self, target: &Target) -> Result<NsqdClient, NsqdError> {
+        self.connect_beside(target, || self.other_nsqd_at_source(target))
+            .await
+    }
+
+    /// `find_other_nsqd` names another nsqd with the same source address and HTTP port.
+    pub(super) async fn connect_beside(
+        &self,
+        target: &Target,
+        find_other_nsqd: impl Fn() -> Option<String>,
+    ) -> Result<NsqdClient, NsqdError> {
         let nsqd = &target.nsqd;
         let source: SocketAddr = nsqd
             .remote_address
@@ -53,15 +63,15 @@ impl NsqdConnector {
             .map_err(|_| String::from("its connection has no source address"))?;
         let source = source.ip().to_canonical();
         // A slow resolver must not delay the nsqds for which the broadcast address cannot matter.
-        let may_use_broadcast_address = self.allowed.is_some()
-            || self.other_nsqd_at_source(target).is_some() && is_this_machine(source);
+        let may_use_broadcast_address =
+            self.allowed.is_some() || find_other_nsqd().is_some() && is_this_machine(source);
         let mut resolved = if may_use_broadcast_address {
             self.resolve(&nsqd.broadcast_address).await
         } else {
             Ok(Vec::new())
         };
         // Another nsqd may have connected while the name was resolved.
-        let other_nsqd = self.other_nsqd_at_source(target);
+        let other_nsqd = find_other_nsqd();
         let facts = RouteFacts {
             host: &nsqd.broadcast_address,
             resolved: resolved.as_deref().unwrap_or_default(),

@@ -33,7 +33,7 @@ const LARGE_STATS_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct LiveEnvironment {
     owner: OwnerHandle,
     node: watch::Receiver<Option<NodeHandle>>,
-    connector: NsqdConnector,
+    pub(super) connector: NsqdConnector,
     large_stats_permits: Semaphore,
     /// Set once this member has locked its data path.
     pause_file: OnceLock<Arc<PauseFile>>,

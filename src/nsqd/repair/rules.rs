@@ -173,7 +173,7 @@ pub(super) fn plan_channels(
 
 /// Whether an nsqd's process is certainly newer than its listing, so that it may have lost its disk. Each duration is
 /// measured on one clock, because the nsqd's may be hours off.
-fn has_restarted(uptime: Option<Duration>, listed_for: Duration) -> bool {
+pub(super) fn has_restarted(uptime: Option<Duration>, listed_for: Duration) -> bool {
     let tolerance = MAX_CLOCK_LAG + listed_for / MAX_CLOCK_DRIFT_DIVISOR;
     uptime.is_some_and(|uptime| uptime < listed_for.saturating_sub(tolerance))
 }

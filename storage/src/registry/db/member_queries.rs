@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::RegistrationDb;
+use super::{OwnedProducer, RegistrationDb};
 use crate::registry::event::NO_CONNECTION;
 use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral};
@@ -46,6 +46,17 @@ impl RegistrationDb {
             at: row.at,
             active: row.active,
             vacant: self.vacant_since.contains_key(&number),
+        })
+    }
+
+    /// A producer as a member has recorded it.
+    pub fn recorded_producer(&self, member: MemberId, id: ProducerId) -> Option<OwnedProducer> {
+        let row = &self.attachments.get(&self.attachment_of(member, &id)?)?.row;
+        Some(OwnedProducer {
+            id,
+            remote_address: row.remote_address.clone(),
+            info: row.info.clone(),
+            attached_at: row.at,
         })
     }
 
@@ -166,6 +177,16 @@ impl RegistrationDb {
             // So may one that another member has seen disconnect, if this attachment's member has only just begun to hang.
             .filter(|producer| producer.row.ended.is_none())
             .map(|producer| &producer.row.id)
+    }
+
+    /// Finds another producer that any member has recorded with this origin, whether or not it is still connected.
+    pub fn other_recorded_at(&self, origin: HttpOrigin, id: &ProducerId) -> Option<&ProducerId> {
+        self.by_origin
+            .range((origin, AttachmentNumber::MIN)..=(origin, AttachmentNumber::MAX))
+            .filter_map(|(_, number)| self.attachments.get(number))
+            .filter_map(|attachment| self.producers.get(&attachment.row.producer))
+            .map(|producer| &producer.row.id)
+            .find(|other| *other != id)
     }
 
     /// Whether any attachment of a producer claims a topic, also one whose claim is being removed step by step.

@@ -1,0 +1,170 @@
+//! Decides whether an inherited nsqd has restarted with an empty disk. PURE.
+//!
+//! The first row that applies decides:
+//!
+//! | the nsqd | is |
+//! |---|---|
+//! | has no recorded durable channel, so that no messages can be missed | not asked |
+//! | does not respond, or does not state its uptime | still listed, so that a firewall hides nobody |
+//! | has been running since it last connected to any member | still listed, even if somebody has deleted a channel there |
+//! | has all recorded durable channels of one topic | still listed, because it has kept its disk |
+//! | otherwise | emptied, and counts as closed |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
+use raftlookupd_raft::storage::registry::values::{
+    HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral,
+};
+
+use crate::nsqd::repair::rules::has_restarted;
+
+/// How many of an nsqd's names are searched for durable channels.
+const MAX_NAMES: usize = 128;
+
+/// What a member asks one nsqd, and what it expects.
+#[derive(Debug)]
+pub(super) struct Check {
+    /// With the source address that this member has seen, since another member's may mean another machine here.
+    pub(super) nsqd: OwnedProducer,
+    /// Another nsqd with that source address and HTTP port. No sessions can reveal a load balancer yet, so the recorded
+    /// ones count.
+    pub(super) other_nsqd_at_source: Option<ProducerId>,
+    /// When it last connected to any member.
+    pub(super) last_connected_at: UnixMillis,
+    /// One topic is enough, because an empty disk lacks them all.
+    pub(super) topic: Arc<str>,
+    channels: Vec<Arc<str>>,
+}
+
+impl Check {
+    /// Returns `None` if the nsqd is not asked.
+    pub(super) fn plan(member: MemberId, id: ProducerId, db: &RegistrationDb) -> Option<Check> {
+        let names = db.recorded_claims_after(member, &id, None, MAX_NAMES);
+        let mut durable = names
+            .into_iter()
+            .filter_map(|(topic, channel)| Some((topic, channel?)))
+            .filter(|(topic, channel)| !is_ephemeral(topic) && !is_ephemeral(channel))
+            .peekable();
+        let topic = durable.peek()?.0.clone();
+        let of_topic = durable.take_while(|(other, _)| *other == topic);
+        let nsqd = db.recorded_producer(member, id)?;
+        let origin = HttpOrigin::new(&nsqd.remote_address, nsqd.info.http_port);
+        let other = origin.and_then(|origin| db.other_recorded_at(origin, &nsqd.id));
+        Some(Check {
+            channels: of_topic.map(|(_, channel)| channel).collect(),
+            topic,
+            last_connected_at: db.attachment_times(&nsqd.id).max()?,
+            other_nsqd_at_source: other.cloned(),
+            nsqd,
+        })
+    }
+
+    pub(super) fn has_restarted(&self, uptime: Option<Duration>, now: UnixMillis) -> bool {
+        let since_connected = now.saturating_sub(self.last_connected_at);
+        has_restarted(uptime, Duration::from_millis(since_connected))
+    }
+
+    pub(super) fn lacks_channel(&self, has_channel: impl Fn(&str) -> bool) -> bool {
+        !self.channels.iter().all(|channel| has_channel(channel))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
+    use raftlookupd_raft::storage::registry::values::PeerInfo;
+
+    use super::*;
+
+    fn nsqd(host: &str) -> ProducerId {
+        ProducerId {
+            broadcast_address: host.into(),
+            tcp_port: 4150,
+        }
+    }
+
+    /// Records an nsqd with these names at a member that has no others. It connects after ten seconds times the member's id.
+    fn connect(db: &mut RegistrationDb, member: MemberId, host: &str, ip: &str, names: &[&str]) {
+        let at = member * 10_000;
+        let mut events = vec![Event::Attach {
+            producer: nsqd(host),
+            remote_address: format!("{ip}:5000"),
+            info: PeerInfo {
+                http_port: 4151,
+                ..PeerInfo::default()
+            },
+            at,
+        }];
+        events.extend(names.iter().map(|name| {
+            let mut parts = name.split('/').map(String::from);
+            Event::Claim {
+                producer: nsqd(host),
+                topic: parts.next().unwrap(),
+                channel: parts.next(),
+            }
+        }));
+        let proposal = Proposal {
+            batches: vec![MemberBatch {
+                member,
+                incarnation: 1,
+                sequence: 1,
+                at,
+                events,
+            }],
+            leader_events: vec![Event::away(member, at)],
+        };
+        db.apply(&proposal).unwrap();
+    }
+
+    /// The check of member 1, if the nsqd has registered these names at members 1 and 2.
+    fn check_of(names: &[&str]) -> Option<Check> {
+        let mut db = RegistrationDb::new();
+        connect(&mut db, 1, "h1", "10.0.0.1", names);
+        connect(&mut db, 2, "h1", "10.0.0.2", names);
+        Check::plan(1, nsqd("h1"), &db)
+    }
+
+    #[test]
+    fn the_nsqds_of_absent_members_reveal_a_shared_source_address() {
+        let mut db = RegistrationDb::new();
+        for (member, host, ip, expected) in [
+            (1, "h1", "10.0.0.1", None),
+            (2, "h2", "10.0.0.2", None),
+            (3, "h3", "10.0.0.1", Some(nsqd("h3"))),
+        ] {
+            connect(&mut db, member, host, ip, &["orders/billing"]);
+            let check = Check::plan(1, nsqd("h1"), &db).unwrap();
+            assert_eq!(check.other_nsqd_at_source, expected, "{host}");
+        }
+    }
+
+    #[test]
+    fn only_the_durable_channels_of_one_topic_are_expected() {
+        let mut names = vec!["a", "b#ephemeral/x", "c/x#ephemeral"];
+        assert!(check_of(&names).is_none());
+        names.extend(["d/x", "d/y", "d/z#ephemeral", "e/w"]);
+        let check = check_of(&names).unwrap();
+        assert_eq!(&*check.topic, "d");
+        assert_eq!(check.nsqd.remote_address, "10.0.0.1:5000");
+        for (channels, lacks_one) in [("xy", false), ("x", true), ("y", true), ("", true)] {
+            let found = check.lacks_channel(|channel| channels.contains(channel));
+            assert_eq!(found, lacks_one, "{channels}");
+        }
+    }
+
+    #[test]
+    fn a_process_that_has_connected_to_any_member_has_not_restarted() {
+        let check = check_of(&["orders/billing"]).unwrap();
+        for (uptime, expected) in [
+            (Some(5), true),
+            (Some(15), false),
+            (Some(25), false),
+            (None, false),
+        ] {
+            let found = check.has_restarted(uptime.map(Duration::from_secs), 30_000);
+            assert_eq!(found, expected, "{uptime:?}");
+        }
+    }
+}
