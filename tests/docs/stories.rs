@@ -78,7 +78,7 @@ stories! {
     reference "docs/reference.md"
     releasing "docs/development/releasing.md"
     security "docs/security.md"
-    shared_machines "docs/installation.md#share-machines-with-nsqds"
+    shared_machines "docs/other-installations.md#share-machines-with-nsqds"
     topics "docs/topics.md"
     tour "docs/quick-start.md#tour"
     troubleshooting "docs/troubleshooting.md"

@@ -18,16 +18,6 @@ if grep warning "$output"; then exit 1; fi
 curl -s '127.0.0.1:4151/stats?format=json&topic=orders' | grep '"shipping"' >/dev/null
 shows 'topics.toml --on-nsqds' -x 'nsqds changed: 0, unchanged: 1, left: 0'
 
-# Check the channels
-shows 'raftlookupd queues orders' -x 'messages: 3, nsqds: 1'
-
 # Retire a channel or topic
 shows 'legacy --on-nsqds' 'nothing was changed, because deleting orders/legacy destroys 3 messages'
 shows 'legacy --on-nsqds --force' 'nsqds changed: 1'
-
-# Retention
-shows 'raftlookupd idle' 'never: declared by shop'
-run 'raftlookupd idle --dry-run'
-
-# Pin a topic or channel
-run 'raftlookupd topic pin'

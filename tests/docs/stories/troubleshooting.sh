@@ -8,6 +8,17 @@ shows 'raftlookupd explain orders' 'nsqd1:4150 is not listed for orders: it is t
 # Consumers cannot reach an nsqd: this one listens nowhere
 shows 'raftlookupd doctor' 'nsqd1:4150: '
 
+# Check the channels. The command cannot count the messages of the nsqd above.
+exec {socket}>&-
+if type -P nsqd >/dev/null; then
+  spawn nsqd --broadcast-address=127.0.0.1 --lookupd-tcp-address=127.0.0.1:4160
+  eventually curl -sf -X POST '127.0.0.1:4151/topic/create?topic=orders'
+  curl -sf --data-binary $'1\n2\n3' '127.0.0.1:4151/mpub?topic=orders' >/dev/null
+  shows 'raftlookupd queues orders' -x 'messages: 3, nsqds: 1'
+else
+  skip 'raftlookupd queues orders' 'needs nsqd'
+fi
+
 # Members have different registries
 stop_all
 rm -r "$world"/host[1-3]
