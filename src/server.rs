@@ -303,7 +303,7 @@ impl Member {
         self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
         let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
-        let address_write = address.begin(&self.owner);
+        let address_write = address.begin(&self.owner, node.peer_processes().inherited);
         if let Some(repair) = &self.repair {
             repair.open_data_path(&dir).await;
         }
@@ -322,7 +322,7 @@ impl Member {
         self.owner.observe_peers(&node);
         self.local_token.set_data_path(&dir);
         self.loaded.send_replace(Some(node.clone()));
-        // Only now, because a start that fails must change nothing on disk, and a slow disk must delay no lookup.
+        // Only now, so that a start that fails leaves these files alone, and a slow disk delays no lookup.
         self.update_files(dir, address.clone()).await;
         if let Some(write) = address_write {
             // It must not overwrite the settled address.
@@ -334,7 +334,10 @@ impl Member {
     /// Finds out whether another member has kept running. If none has, no member has seen nsqds stop meanwhile, so this one
     /// asks them. The registry is due to be served in `serve_in`.
     async fn check_inherited_nsqds(&self, node: &NodeHandle, serve_in: Duration) {
-        let has_any_kept_running = || node.peer_processes().has_any_kept_running;
+        let has_any_kept_running = || {
+            let peers = node.peer_processes();
+            peers.has_any_kept_running(&peers.inherited)
+        };
         let meet_peers = async {
             while !has_any_kept_running() && !node.is_caught_up() {
                 sleep(PEER_POLL_INTERVAL).await;
@@ -368,7 +371,7 @@ impl Member {
         if self.config.auth_file.is_none()
             && let Err(error) = self.local_token.hash().await
         {
-            tracing::warn!(%error, "could not create the token for backups and membership changes; each such request tries again");
+            tracing::warn!(%error, "could not create local.token; each request that needs it tries again");
         }
     }
 

@@ -4,7 +4,7 @@
 //! sessions want with what the registry records. The batcher requests the difference from the owner, and the state
 //! machine tells the owner what was applied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftlookupd_storage::event::{Event, Refusal};
@@ -15,14 +15,24 @@ use tokio::sync::Notify;
 /// The nsqds that have no session, each with the time at which its last session ended.
 pub type DisconnectTimes = BTreeMap<Arc<ProducerId>, UnixMillis>;
 
-/// The processes of the other members that have accepted this one, or that this one has accepted.
+/// Processes of other members, each named by the time of its start.
+pub type StartTimes = BTreeSet<UnixMillis>;
+
+/// What this member knows of the processes of the other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerProcesses {
-    /// Whether an earlier process of this member already knew one of them. Copies of data paths, single members and
-    /// members that have all restarted find no such process.
-    pub has_any_kept_running: bool,
-    /// When each of them started, on its own wall clock.
+    /// The processes that the data path knew when this one started.
+    pub inherited: StartTimes,
+    /// When each process that this one has verified was started, on that process's own wall clock.
     pub started_at: BTreeMap<MemberId, UnixMillis>,
+}
+
+impl PeerProcesses {
+    /// Whether one of these earlier processes has been verified again. Copies of data paths, single members and members
+    /// that have all restarted find none.
+    pub fn has_any_kept_running(&self, earlier: &StartTimes) -> bool {
+        self.started_at.values().any(|at| earlier.contains(at))
+    }
 }
 
 /// The space left in a batch.

@@ -136,7 +136,6 @@ use ephemeral_topics::LackedTopics;
 use inherited::InheritedAttachments;
 use leftovers::Leftovers;
 use new_address::NewAddress;
-pub use new_address::StartAtNewAddress;
 use outage::OutageState;
 pub use outage::pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
 use producer::ProducerState;

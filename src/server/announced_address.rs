@@ -7,16 +7,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftlookupd_raft::owner::StartTimes;
 use raftlookupd_raft::storage::fs::record_file::RecordFile;
 use raftlookupd_raft::storage::own_files::{ANNOUNCED_ADDRESS_FILE, LOCAL_TOKEN_FILE};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::owner::StartAtNewAddress;
 
-/// Precedes a stored address that is not settled. No host begins with it, so the next start finds a changed address.
-const UNSETTLED_PREFIX: char = '?';
+/// The record of an address that is not settled is `STARTS?host:port`, with the start times of the processes that the
+/// member knew at its former address. No host contains this character, so the next start finds a changed address.
+const UNSETTLED_MARK: char = '?';
 
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,11 +31,8 @@ fn load_record(data_path: &Path) -> Option<String> {
 
 /// The stored `host:port`; `None` if the data path has no readable record.
 pub(super) fn load(data_path: &Path) -> Option<String> {
-    Some(
-        load_record(data_path)?
-            .trim_start_matches(UNSETTLED_PREFIX)
-            .into(),
-    )
+    let record = load_record(data_path)?;
+    record.rsplit(UNSETTLED_MARK).next().map(String::from)
 }
 
 /// The address that a member announces, and the record in its data path.
@@ -56,34 +54,38 @@ impl AnnouncedAddress {
         }
     }
 
-    /// Returns `None` unless the address is new.
-    pub(super) fn start_at_new_address(&self) -> Option<StartAtNewAddress> {
-        match self.stored.as_deref()? {
-            stored if stored == self.current => None,
-            stored if stored.starts_with(UNSETTLED_PREFIX) => Some(StartAtNewAddress::Repeated),
-            _ => Some(StartAtNewAddress::First),
-        }
+    /// The stored record, if the address is new.
+    fn former_record(&self) -> Option<&str> {
+        self.stored.as_deref().filter(|it| *it != self.current)
     }
 
-    /// Tells the owner and the next start that the address is new, if it is. Returns the write, which no lookup has to wait
-    /// for. It cannot come later, because the data path is about to remember peers that may be copies too.
-    pub(super) fn begin(&self, owner: &OwnerHandle) -> Option<JoinHandle<()>> {
-        owner.begin_at_new_address(self.start_at_new_address()?);
+    /// Tells the owner and the next start that the address is new, if it is. `inherited` are the processes that the data
+    /// path knew at this start. Returns the write, which no lookup has to wait for. It begins at once, because the data
+    /// path is about to remember peers that may be copies too.
+    pub(super) fn begin(
+        &self,
+        owner: &OwnerHandle,
+        inherited: StartTimes,
+    ) -> Option<JoinHandle<()>> {
+        let record = self.former_record()?;
+        let (former, former_peers) = match record.split_once(UNSETTLED_MARK) {
+            Some((starts, _)) => (None, starts.split(',').flat_map(str::parse).collect()),
+            None => (Some(record), inherited),
+        };
+        let starts = Vec::from_iter(former_peers.iter().map(u64::to_string)).join(",");
+        owner.begin_at_new_address(former_peers);
         tracing::info!(
-            former = self
-                .stored
-                .as_deref()
-                .filter(|it| !it.starts_with(UNSETTLED_PREFIX)),
+            former,
             current = self.current,
             "the announced V1 address has changed; unless another member has kept running, nsqds are listed only once \
              they reconnect"
         );
-        Some(self.store(format!("{UNSETTLED_PREFIX}{}", self.current)))
+        Some(self.store(format!("{starts}{UNSETTLED_MARK}{}", self.current)))
     }
 
     /// Whoever can read a copy must not find the token of the original there. Blocks.
     pub(super) fn remove_former_token(&self) -> raftlookupd_raft::Result<()> {
-        if self.start_at_new_address().is_some() {
+        if self.former_record().is_some() {
             RecordFile::new(self.data_path.join(LOCAL_TOKEN_FILE)).remove()?;
         }
         Ok(())
@@ -93,6 +95,11 @@ impl AnnouncedAddress {
     pub(super) async fn store_when_settled(self, owner: OwnerHandle) {
         while owner.may_be_copy() {
             sleep(SETTLE_POLL_INTERVAL).await;
+        }
+        if self.former_record().is_some() {
+            tracing::info!(
+                "the new V1 address is settled, so this member lists the nsqds of all members"
+            );
         }
         if self.stored.as_ref() != Some(&self.current) {
             let _ = self.store(self.current.clone()).await;
@@ -118,25 +125,34 @@ mod tests {
     #[tokio::test]
     async fn a_new_address_stays_new_until_it_is_settled() {
         let dir = tempfile::tempdir().unwrap();
-        let start = async |current| {
+        // Returns whether the member may be a copy, and the record for its next start.
+        let start = async |current, inherited: &[u64]| {
             let settings = OwnerSettings::with_timeout(Duration::from_secs(300));
             let (_, node) = tokio::sync::watch::channel(None);
             let owner = OwnerHandle::new(settings, node, Metrics::new().into());
             let address = AnnouncedAddress::load(dir.path(), current).await;
-            if let Some(write) = address.begin(&owner) {
+            if let Some(write) = address.begin(&owner, inherited.iter().copied().collect()) {
                 write.await.unwrap();
             }
-            let start = address.start_at_new_address();
-            assert_eq!(owner.may_be_copy(), start.is_some());
-            start
+            (
+                owner.may_be_copy(),
+                load_record(dir.path()).unwrap_or_default(),
+            )
         };
-        assert_eq!(start("a:1").await, None);
+        assert_eq!(start("a:1", &[]).await, (false, String::new()));
         file(dir.path()).save(b"a:1").unwrap();
-        assert_eq!(start("a:1").await, None);
-        assert_eq!(start("[::1]:2").await, Some(StartAtNewAddress::First));
+        assert_eq!(start("a:1", &[5, 6]).await, (false, "a:1".into()));
+        assert_eq!(
+            start("[::1]:2", &[5, 6]).await,
+            (true, "5,6?[::1]:2".into())
+        );
         assert_eq!(load(dir.path()).unwrap(), "[::1]:2");
+        // The processes that were met at the new address may be copies.
         for address in ["[::1]:2", "a:1"] {
-            assert_eq!(start(address).await, Some(StartAtNewAddress::Repeated));
+            assert_eq!(
+                start(address, &[6, 7]).await,
+                (true, format!("5,6?{address}"))
+            );
         }
     }
 }

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftlookupd::nsqd::owner::{Now, OwnerSettings, PendingScope, StartAtNewAddress};
-use raftlookupd_raft::owner::PeerProcesses;
+use raftlookupd::nsqd::owner::{Now, OwnerSettings, PendingScope};
+use raftlookupd_raft::owner::{PeerProcesses, StartTimes};
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::history::Action;
 use raftlookupd_storage::registry::db::{HistoryFilter, QueryContext, RegistrationDb};
@@ -35,16 +35,21 @@ struct Machine {
     applied: usize,
     /// The start of each peer's last known process, which serves as its boot id.
     known_peers: BTreeMap<MemberId, UnixMillis>,
-    /// What the record of the announced address says to the next start.
-    next_start: Option<StartAtNewAddress>,
+    /// The processes that it knew at its former address, while the new one is not settled.
+    former_peers: Option<StartTimes>,
     /// The hosts of the nsqds that connect to this member.
     nsqds: Vec<String>,
+}
+
+impl Machine {
+    fn change_address(&mut self) {
+        self.former_peers = Some(self.known_peers.values().copied().collect());
+    }
 }
 
 struct Process {
     member: Member,
     started_at: UnixMillis,
-    inherited_peers: BTreeMap<MemberId, UnixMillis>,
     peers: PeerProcesses,
     /// When it next applies entries, and advances its batch.
     works_at: UnixMillis,
@@ -141,9 +146,8 @@ impl World {
             reloaded(&machine.registry),
             machine.applied,
         );
-        if let Some(start) = &mut machine.next_start {
-            let start = std::mem::replace(start, StartAtNewAddress::Repeated);
-            member.owner.begin_at_new_address(start);
+        if let Some(former_peers) = machine.former_peers.clone() {
+            member.owner.begin_at_new_address(former_peers);
         }
         let mut delay = || reconnect_ms / 2 + self.random.below(reconnect_ms / 2 + 1);
         let connects_at = machine
@@ -156,7 +160,6 @@ impl World {
         machine.process = Some(Process {
             member,
             started_at: now,
-            inherited_peers: machine.known_peers.clone(),
             peers: PeerProcesses::default(),
             works_at: now + lag * self.random.below(2),
             connects_at,
@@ -217,14 +220,12 @@ impl World {
         let machine = self.machine(id);
         let process = machine.process.as_mut().unwrap();
         for (other, started_at) in others {
-            let was_known = process.inherited_peers.get(&other) == Some(&started_at);
-            process.peers.has_any_kept_running |= was_known;
             process.peers.started_at.insert(other, started_at);
             machine.known_peers.insert(other, started_at);
         }
         process.member.owner.observe_peers(process.peers.clone());
         if !process.member.owner.may_be_copy() {
-            machine.next_start = None;
+            machine.former_peers = None;
         }
     }
 
@@ -272,10 +273,11 @@ impl World {
             away_timeout_ms: 300_000,
         };
         let [lookup, nodes] = [PendingScope::Lookup(TOPIC.into()), PendingScope::Nodes].map(|it| {
-            let may_differ = member.owner.has_overdue() || !has_quorum;
-            may_differ
-                .then(|| member.pending(it, context, has_quorum))
-                .unwrap_or_default()
+            if member.owner.has_overdue() || !has_quorum {
+                member.pending(it, context, has_quorum)
+            } else {
+                Default::default()
+            }
         });
         let listing = |id| {
             [
@@ -307,15 +309,15 @@ impl World {
         for id in self.ids() {
             self.stop(id);
             self.machine(id).nsqds.clear();
-            self.machine(id).next_start = Some(StartAtNewAddress::First);
+            self.machine(id).change_address();
         }
         self.run(2_000);
     }
 
     fn assert_settled(&self) {
         for id in self.running().keys() {
-            let next_start = self.machines[id].next_start;
-            assert_eq!(next_start, None, "seed {}: member {id}", self.seed);
+            let former_peers = &self.machines[id].former_peers;
+            assert_eq!(*former_peers, None, "seed {}: member {id}", self.seed);
         }
     }
 }
@@ -390,7 +392,12 @@ fn a_member_that_moves_in_a_running_cluster_unlists_nobody() {
         for id in world.ids() {
             world.stop(id);
             world.run_up_to(5_000);
-            world.machine(id).next_start = Some(StartAtNewAddress::First);
+            world.machine(id).change_address();
+            // Some first starts fail before the member has met anybody.
+            for _ in 0..world.random.below(3) {
+                world.start(id, 30_000);
+                world.stop(id);
+            }
             world.start(id, 30_000);
             world.run_up_to(6_000);
             world.assert_settled();
@@ -410,7 +417,7 @@ fn a_moved_member_that_knows_no_running_process_spares_the_connected_nsqds() {
         world.start(id, 0);
         world.run(3_000);
     }
-    world.machine(1).next_start = Some(StartAtNewAddress::First);
+    world.machine(1).change_address();
     world.start(1, 0);
     world.run(2_000);
     world.assert_settled();

@@ -118,7 +118,7 @@ impl NodeHandle {
         self.node.barrier.fail_fast();
     }
 
-    /// The processes of the other members that this one has verified since its start.
+    /// The processes of the other members that this one knew at its start, and those that it has verified since.
     pub fn peer_processes(&self) -> PeerProcesses {
         self.node.verifier.processes()
     }

@@ -5,11 +5,11 @@
 //!
 //! | situation | the member |
 //! |---|---|
-//! | it is the first start at the new address, and another member has kept running | has moved, and is an ordinary restarted member |
+//! | it meets a process that it knew at its former address | has moved, and is an ordinary restarted member |
 //! | its registry is not current, or there is no quorum | waits, because the log can have further nsqds |
 //! | otherwise | examines all nsqds again and again, and is settled by a pass that keeps each of them |
 //!
-//! At a later start, a member that has kept running proves nothing, because it may be a copy too.
+//! A process that it has only known at the new address proves nothing, because that may be a copy too.
 //!
 //! | an nsqd of the registry | is |
 //! |---|---|
@@ -23,7 +23,7 @@
 //! Only the member of an attachment can record a close. For the nsqd of another member, this one therefore records an
 //! attachment from [`NO_CONNECTION`] together with its end.
 
-use raftlookupd_raft::owner::PeerProcesses;
+use raftlookupd_raft::owner::{PeerProcesses, StartTimes};
 use raftlookupd_raft::storage::event::{Event, NO_CONNECTION};
 use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
 use raftlookupd_raft::storage::registry::rows::ProducerNumber;
@@ -39,19 +39,11 @@ const MAX_NSQDS_PER_TICK: usize = 256;
 /// A process accepts nsqds a moment before it chooses the boot id that has the time of its start.
 const START_TOLERANCE_MS: UnixMillis = 1_000;
 
-/// Which start of a member at a new address this is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StartAtNewAddress {
-    /// The previous process had the former address, and had settled it.
-    First,
-    /// The previous process has stopped before its new address was settled.
-    Repeated,
-}
-
 /// A new address that is not settled.
 #[derive(Debug)]
 pub(super) struct NewAddress {
-    start: StartAtNewAddress,
+    /// The processes that this member knew at its former address.
+    former_peers: StartTimes,
     peers: PeerProcesses,
     /// Counts the time in which the leader could have recorded the absences and restarts of the other members.
     grace: GracePeriod,
@@ -75,9 +67,9 @@ enum Treatment {
 
 impl Owner {
     /// Makes responses list only the nsqds that are connected to this member, until its new address is settled.
-    pub fn begin_at_new_address(&mut self, start: StartAtNewAddress) {
+    pub fn begin_at_new_address(&mut self, former_peers: StartTimes) {
         self.new_address = Some(NewAddress {
-            start,
+            former_peers,
             peers: PeerProcesses::default(),
             grace: GracePeriod::default(),
             is_past_grace_period: false,
@@ -99,7 +91,7 @@ impl Owner {
         let Some(address) = &mut self.new_address else {
             return;
         };
-        if address.start == StartAtNewAddress::First && peers.has_any_kept_running {
+        if peers.has_any_kept_running(&address.former_peers) {
             self.settle_new_address();
         } else {
             address.peers = peers;

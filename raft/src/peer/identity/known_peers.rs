@@ -10,7 +10,7 @@ use raftlookupd_storage::encoding::decode;
 use raftlookupd_storage::registry::values::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::owner::PeerProcesses;
+use crate::owner::{PeerProcesses, StartTimes};
 use crate::peer::identity::boot_history::{AckWatermark, PeerRecord, boot_time};
 use crate::types::LeaderId;
 
@@ -61,25 +61,23 @@ impl StoredPeers {
 pub(crate) struct KnownPeers {
     stored: StoredPeers,
     verified: BTreeMap<MemberId, u64>,
-    /// What was stored when this process started.
-    inherited: StoredPeers,
-    /// Whether one of those processes has been verified again.
-    has_any_kept_running: bool,
+    /// The processes that were stored when this one started.
+    inherited: StartTimes,
 }
 
 impl KnownPeers {
     pub(crate) fn from_stored(stored: StoredPeers) -> Self {
         KnownPeers {
-            inherited: stored.clone(),
+            inherited: stored.0.values().map(|it| boot_time(it.boot_id)).collect(),
             stored,
-            ..KnownPeers::default()
+            verified: BTreeMap::new(),
         }
     }
 
     pub(crate) fn processes(&self) -> PeerProcesses {
         let verified = self.verified.iter();
         PeerProcesses {
-            has_any_kept_running: self.has_any_kept_running,
+            inherited: self.inherited.clone(),
             started_at: verified.map(|(id, boot)| (*id, boot_time(*boot))).collect(),
         }
     }
@@ -150,8 +148,6 @@ impl KnownPeers {
     /// Marks a recorded process as verified. Its predecessor is no longer accepted.
     pub(crate) fn mark_verified(&mut self, id: MemberId, boot_id: u64) {
         self.verified.insert(id, boot_id);
-        let inherited = self.inherited.0.get(&id);
-        self.has_any_kept_running |= inherited.is_some_and(|peer| peer.boot_id == boot_id);
     }
 
     /// Raises the watermark of a member's verified process. Returns whether the watermark has changed.
@@ -195,18 +191,17 @@ mod tests {
             let boot_id = new_boot_id(started_at, 7);
             peers.record_process(id, boot_id, "b", "b:1");
             peers.mark_verified(id, boot_id);
-            assert_eq!(peers.processes().started_at[&id], started_at);
-            peers.processes().has_any_kept_running
+            let processes = peers.processes();
+            assert_eq!(processes.started_at[&id], started_at);
+            processes.has_any_kept_running(&processes.inherited)
         };
         let mut peers = KnownPeers::default();
         assert!(
             !meet(&mut peers, 2, 100) && !meet(&mut peers, 2, 100) && !meet(&mut peers, 3, 100)
         );
         let mut later = KnownPeers::from_stored(peers.to_stored());
-        assert_eq!(later.processes(), PeerProcesses::default());
+        assert_eq!(later.processes().started_at, BTreeMap::new());
         assert!(!meet(&mut later, 2, 200) && meet(&mut later, 3, 100));
-        // It is the next member of a rolling restart.
-        assert!(meet(&mut later, 3, 300));
     }
 
     #[test]
