@@ -1,9 +1,10 @@
 //! Builds the command lines of members, and runs their processes.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -16,7 +17,11 @@ use super::{Member, Relay, TargetKind, TargetSpec};
 use crate::error::{Error, Result};
 
 /// Starts the members of a new cluster, without waiting for them.
+///
+/// The lookupds run as users run them. Members have a cluster secret, so they sign every message. Both programs keep
+/// their default log level, at which they log each request, and their logs go to files in `dir`.
 pub(super) fn start_members(program: &TargetSpec, dir: &Path) -> Result<Vec<Member>> {
+    let secret_file = write_cluster_secret(dir)?;
     let peers = (1..=program.members)
         .map(|number| Ok((format!("n{number}"), free_address()?)))
         .collect::<Result<Vec<_>>>()?;
@@ -48,16 +53,15 @@ pub(super) fn start_members(program: &TargetSpec, dir: &Path) -> Result<Vec<Memb
                 format!("--http-address={http}"),
                 format!("--peer-address={peer}"),
                 format!("--initial-cluster={initial_cluster}"),
+                format!("--cluster-secret-file={}", secret_file.display()),
                 "--broadcast-address=127.0.0.1".into(),
                 "--inactive-producer-timeout=1h".into(),
-                "--log-level=warn".into(),
             ],
             TargetKind::Nsqlookupd => vec![
                 format!("--tcp-address={tcp}"),
                 format!("--http-address={http}"),
                 "--broadcast-address=127.0.0.1".into(),
                 "--inactive-producer-timeout=1h".into(),
-                "--log-level=warn".into(),
             ],
             TargetKind::Etcd => vec![
                 format!("--name={name}"),
@@ -87,6 +91,23 @@ pub(super) fn start_members(program: &TargetSpec, dir: &Path) -> Result<Vec<Memb
         member.process.start()?;
     }
     Ok(members)
+}
+
+/// Writes a new secret to a file that only its owner can read, and returns its path.
+fn write_cluster_secret(dir: &Path) -> Result<PathBuf> {
+    let mut random = [0; 16];
+    File::open("/dev/urandom")
+        .and_then(|mut source| source.read_exact(&mut random))
+        .map_err(Error::io("read /dev/urandom"))?;
+    let path = dir.join("cluster.secret");
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)
+        .and_then(|mut file| writeln!(file, "{:032x}", u128::from_le_bytes(random)))
+        .map_err(Error::io(format!("write {}", path.display())))?;
+    Ok(path)
 }
 
 /// A real nsqd, which may not have started yet.
@@ -268,6 +289,18 @@ mod tests {
         let status = "Name:\tx\nVmPeak:\t   99 kB\nVmHWM:\t   12 kB\nVmRSS:\t   10 kB\n";
         assert_eq!(parse_memory(status, "VmRSS:"), Some(10 * 1024));
         assert_eq!(parse_memory("Name:\tx\n", "VmRSS:"), None);
+    }
+
+    #[test]
+    fn members_have_a_secret_and_lookupds_keep_their_log_level() {
+        for (spec, has_secret) in [("raftlookupd=true", true), ("nsqlookupd=true", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            for member in start_members(&spec.parse().unwrap(), dir.path()).unwrap() {
+                let has_flag = |flag| member.process.args.iter().any(|arg| arg.starts_with(flag));
+                assert_eq!(has_flag("--cluster-secret-file"), has_secret, "{spec}");
+                assert!(!has_flag("--log-level"), "{spec}");
+            }
+        }
     }
 
     #[test]
