@@ -82,17 +82,17 @@ impl Leftovers {
         self.to_check.remove(&session);
     }
 
-    /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Without `is_news`, it may be
-    /// the late commit of the very REGISTER that has made the name a leftover.
-    pub(super) fn cancel(&mut self, name: &SharedRegistrationKey, is_news: bool) {
+    /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Unless it `is_new_use`, it may
+    /// be the late commit of the very REGISTER that has made the name a leftover.
+    pub(super) fn cancel(&mut self, name: &SharedRegistrationKey, is_new_use: bool) {
         // The REGISTERs of a fleet rarely find anything here.
         if self.len() == 0 {
             return;
         }
         for name in with_topic(name) {
-            // A use that follows the release in the log is news in any case.
+            // A use that follows the release in the log is new in any case.
             self.waiting.remove_if(&name, |state| {
-                is_news || matches!(state, State::Released | State::Checking)
+                is_new_use || matches!(state, State::Released | State::Checking)
             });
             self.due.remove(&name);
             if let Some(deletion) = self.proposed.get_mut(&name) {
@@ -324,12 +324,12 @@ impl Owner {
     }
 
     /// Handles an applied event that has used a name.
-    pub(super) fn on_used(&mut self, name: SharedRegistrationKey, is_news: bool) {
-        self.leftovers.cancel(&name, is_news);
+    pub(super) fn on_used(&mut self, name: SharedRegistrationKey, is_new_use: bool) {
+        self.leftovers.cancel(&name, is_new_use);
         let is_proposed = |name| self.leftovers.proposed.contains_key(&name);
         if !self.leftovers.is_deleting() || !with_topic(&name).any(is_proposed) {
             self.outage.orphans_mut().forget(&name);
-        } else if is_news && is_persistent(&name) {
+        } else if is_new_use && is_persistent(&name) {
             // The event has overtaken this member's deletion, which undoes it if the name is idle again.
             self.keep_lost_names([name]);
         }

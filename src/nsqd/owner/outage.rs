@@ -1,4 +1,4 @@
-//! Holds everything that can make a response differ from the registry. In a healthy cluster, it is empty. PURE.
+//! Holds what can make a response differ from the registry, which is mostly the result of an outage. PURE.
 //!
 //! This file decides when a producer becomes overdue, and `overdue` indexes these producers. `orphans` and
 //! `closed_sessions` keep names that outlive their sessions, and `recovery` covers the time after an outage. `wanted` has

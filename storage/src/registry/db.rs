@@ -206,9 +206,9 @@ pub enum Notification {
     Used {
         /// The name.
         name: SharedRegistrationKey,
-        /// Whether an HTTP client has caused it, or an nsqd that is not connected to the member. Otherwise, it may be the
-        /// late commit of a REGISTER that the member has seen long ago.
-        is_news: bool,
+        /// Whether the member cannot have seen this use before, because it comes from an HTTP client, or from an nsqd that
+        /// is not connected to the member. Otherwise, it may be the late commit of a REGISTER that the member saw long ago.
+        is_new_use: bool,
     },
     /// An ephemeral topic has ended, and has taken durable channels with it.
     ChannelsLost {

@@ -76,7 +76,7 @@ impl Owner {
                     self.remove_overdue_name(&topic, Some(&channel));
                     self.track_revival(&(topic, Some(channel)));
                 }
-                Notification::Used { name, is_news } => self.on_used(name, is_news),
+                Notification::Used { name, is_new_use } => self.on_used(name, is_new_use),
                 Notification::ChannelsLost {
                     topic,
                     channels,

@@ -261,7 +261,24 @@ impl Owner {
             Event::RequestedBy { .. } | Event::DeleteTopic { .. } | Event::DeleteChannel { .. } => {
                 true
             }
-            _ => false,
+            // The next batch corrects these, if the nsqd has changed meanwhile.
+            Event::Attach { .. }
+            | Event::Release { .. }
+            | Event::Detach { .. }
+            | Event::Vacate { .. }
+            | Event::SetActive { .. } => false,
+            // The owner does not propose these. But a `Sweep` takes the place of an event that was withdrawn.
+            Event::Tombstone { .. }
+            | Event::Pin { .. }
+            | Event::Declare { .. }
+            | Event::AdminAction { .. }
+            | Event::Away { .. }
+            | Event::Expire { .. }
+            | Event::ExpireName { .. }
+            | Event::RemoveMember { .. }
+            | Event::Sweep
+            | Event::ClockTick { .. }
+            | Event::UpdateIdle { .. } => false,
         }
     }
 

@@ -317,15 +317,14 @@ impl RegistrationDb {
         let Some((topic, channel)) = event.used_name() else {
             return;
         };
-        let is_news = match event {
-            Event::Claim { producer, .. } => {
-                let attachment = self.attachment_of(observer, producer);
-                !attachment.is_some_and(|number| self.is_present(number))
-            }
-            _ => source.client.is_some(),
+        let is_new_use = if let Event::Claim { producer, .. } = event {
+            let attachment = self.attachment_of(observer, producer);
+            !attachment.is_some_and(|number| self.is_present(number))
+        } else {
+            source.client.is_some()
         };
         if let Some(name) = self.shared_key(topic, channel) {
-            change_set.notify(Notification::Used { name, is_news });
+            change_set.notify(Notification::Used { name, is_new_use });
         }
     }
 
