@@ -14,7 +14,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::NsqdAck;
 use crate::logging::upstream;
 use crate::metrics::{CommandKind, CommandResult, Metrics, SessionEvent};
 use crate::net::accept::{ConnectionPermit, accept_loop};
@@ -401,16 +400,8 @@ impl Connection {
             .as_ref()
             .is_some_and(|repair| repair.withholds(session, topic, channel))
         {
-            let (result, response) = match state.nsqd_ack {
-                NsqdAck::Receipt => (CommandResult::Ok, OK.to_vec()),
-                // `OK` would promise that every member lists the nsqd.
-                NsqdAck::Commit => (CommandResult::Deferred, ProtocolError::Withheld.to_bytes()),
-            };
-            let CommandTimer(command, started_at) = timer;
-            state
-                .metrics
-                .record_command(command, result, started_at.elapsed());
-            return QueuedResponse::Body(response);
+            let verdict = Verdict::of_withheld_register(state.nsqd_ack);
+            return QueuedResponse::Verdict(timer, CommandOutcome::Ready(verdict));
         }
         let command = Register {
             topic,
@@ -533,6 +524,7 @@ fn response_for_verdict(
     let (result, response) = match verdict {
         Verdict::Done => (CommandResult::Ok, OK.to_vec()),
         Verdict::Deferred => (CommandResult::Deferred, ProtocolError::Deferred.to_bytes()),
+        Verdict::Withheld => (CommandResult::Deferred, ProtocolError::Withheld.to_bytes()),
         Verdict::Unavailable | Verdict::NeedsBarrier => {
             metrics.record_session_event(SessionEvent::Unavailable);
             let response = ProtocolError::Unavailable.to_bytes();
@@ -589,6 +581,7 @@ pub(crate) async fn accept_nsqds(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::NsqdAck;
     use crate::metrics::Metrics;
     use crate::net::accept::ConnectionLimiter;
     use crate::nsqd::IdentifyResponse;

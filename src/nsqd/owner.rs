@@ -381,6 +381,8 @@ pub enum Verdict {
     Unavailable,
     /// Not committed yet, because a starting nsqd must not wait; the name stays wanted.
     Deferred,
+    /// Not proposed yet, because the topic waits for a repair of its channels.
+    Withheld,
     /// Needs a barrier.
     NeedsBarrier,
 }

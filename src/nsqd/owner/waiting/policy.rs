@@ -4,6 +4,7 @@
 //!
 //! | situation | the command |
 //! |---|---|
+//! | a REGISTER is [withheld](crate::nsqd::owner::withheld) for a repair | gets `OK` at once, or with `--nsqd-ack=commit` is deferred at once |
 //! | the member knows that it cannot commit | is refused at once, and becomes pending |
 //! | `--nsqd-ack=receipt`, and the change can be queued as a [receipt](crate::nsqd::owner::receipts) | gets `OK` at once, unless it is far ahead of the cluster |
 //! | `--nsqd-ack=receipt`, and an IDENTIFY cannot be queued | gets its response at once, and becomes pending |
@@ -19,7 +20,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use crate::config::NsqdAck;
 use crate::nsqd::owner::producer::{ProducerState, WaitCondition};
-use crate::nsqd::owner::{MonotonicTime, Now, Owner, SessionId, Ticket};
+use crate::nsqd::owner::{MonotonicTime, Now, Owner, SessionId, Ticket, Verdict};
 
 /// How long a closing session waits for the release of its claims before the connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,8 +64,19 @@ pub(in crate::nsqd::owner) enum Wait {
     Commit(Duration),
 }
 
+impl Verdict {
+    /// Applies the first row of the table at the top of this file.
+    pub(crate) fn of_withheld_register(nsqd_ack: NsqdAck) -> Verdict {
+        match nsqd_ack {
+            NsqdAck::Receipt => Verdict::Done,
+            // `OK` would promise that every member lists the nsqd.
+            NsqdAck::Commit => Verdict::Withheld,
+        }
+    }
+}
+
 impl Owner {
-    /// Applies the table at the top of this file.
+    /// Applies the other rows of the table at the top of this file.
     pub(in crate::nsqd::owner) fn decide_wait(
         &self,
         session: SessionId,
