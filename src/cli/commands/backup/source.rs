@@ -1,5 +1,7 @@
 //! Starts to download a backup, and explains why members cannot take one.
 
+use std::cell::Cell;
+
 use raftlookupd_raft::health::AlarmKind;
 
 use crate::api::ClusterHealth;
@@ -9,27 +11,27 @@ use crate::error::{CliError, FailureKind};
 use crate::http_client::StreamingResponse;
 use crate::text::escape::escape;
 
-const NO_QUORUM: &str = "there is no leader with a quorum";
-
 /// Starts to download a backup from the first endpoint that can take one.
 pub(super) async fn start_download(
     client: &ClusterClient,
     stale: bool,
 ) -> Result<StreamingResponse, CliError> {
-    use FailureKind::{NoQuorum, NoSpace, Other};
+    use FailureKind::{AccessDenied, NoQuorum, NoSpace, Other};
+    let would_stale_help = Cell::new(false);
     let explain = async |endpoint: &Address, error: CliError| {
         if matches!(error.kind, NoQuorum | NoSpace | Other)
             && let Some(reason) = describe_low_disk(client, endpoint, stale).await
         {
             CliError::new(error.kind, reason)
         } else if error.kind == NoQuorum && !stale {
-            CliError::new(NoQuorum, NO_QUORUM)
+            would_stale_help.set(true);
+            CliError::new(NoQuorum, "there is no leader with a quorum")
         } else {
             error
         }
     };
     client.backup(stale, explain).await.map_err(|mut error| {
-        if error.reason.contains(NO_QUORUM) {
+        if would_stale_help.get() && error.kind != AccessDenied {
             error.reason +=
                 "\n--stale backs up a member's own state, which may miss recent changes";
         }
