@@ -2,7 +2,10 @@
 //!
 //! A value with an unknown version is refused, never guessed at.
 
-use serde::{Serialize, de::DeserializeOwned};
+use bincode::enc::write::Writer;
+use bincode::error::EncodeError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Error, Result};
 
@@ -43,13 +46,27 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>> {
 /// As [`encode`]. A partial value may have been appended.
 pub fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, what: &'static str, value: &T) -> Result<()> {
     bytes.push(VERSION);
-    bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard()).map_err(
-        |error| Error::Encoding {
+    let config = bincode::config::standard();
+    bincode::serde::encode_into_writer(value, Appender(bytes), config).map_err(|error| {
+        Error::Encoding {
             what,
             reason: error.to_string(),
-        },
-    )?;
-    Ok(())
+        }
+    })
+}
+
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl Writer for Appender<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> std::result::Result<(), EncodeError> {
+        match bytes {
+            // Most writes are tags and lengths, for which a call of `memcpy` would cost several times as much.
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
 }
 
 /// Decodes a value written by [`encode`].
@@ -88,6 +105,21 @@ fn decode_with_limit<const MEMORY: usize, T: DeserializeOwned>(
     bincode::serde::decode_from_slice(body, config)
 }
 
+/// Decodes a frequent `String` by copying it from the input. bincode would first fill the string with zeros, which takes
+/// the allocator's slow path.
+pub(crate) fn copy_string<'de, D: Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<String, D::Error> {
+    <&str>::deserialize(input).map(String::from)
+}
+
+/// As [`copy_string`], for an optional string.
+pub(crate) fn copy_optional_string<'de, D: Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<Option<String>, D::Error> {
+    Ok(Option::<&str>::deserialize(input)?.map(String::from))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,6 +133,27 @@ mod tests {
             decode::<(u64, String, Option<i64>)>("a test value", &bytes).unwrap(),
             value
         );
+    }
+
+    #[test]
+    fn copied_strings_are_decoded_like_other_strings() {
+        #[derive(Deserialize)]
+        struct Copied(
+            #[serde(deserialize_with = "copy_string")] String,
+            #[serde(deserialize_with = "copy_optional_string")] Option<String>,
+        );
+        for (body, is_valid) in [
+            (&b"\x02\xc3\xa4\x01\x01b"[..], true),
+            (b"\x00\x00", true),
+            (b"\x01\xff\x00", false),
+            (b"\x00\x01\x02b", false),
+            (b"\xfd\0\0\0\0\0\0\0\x40", false),
+        ] {
+            let bytes = [&[VERSION], body].concat();
+            let copied = decode("a test value", &bytes).map(|Copied(text, other)| (text, other));
+            assert_eq!(copied.is_ok(), is_valid, "{body:?}");
+            assert_eq!(copied.ok(), decode("a test value", &bytes).ok(), "{body:?}");
+        }
     }
 
     #[test]

@@ -7,6 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::copy_string;
+
 /// Identifies a member by its Raft node id. Never reused within a cluster.
 pub type MemberId = u64;
 
@@ -39,6 +41,7 @@ pub fn is_ephemeral(name: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerId {
     /// As sent in IDENTIFY; never resolved.
+    #[serde(deserialize_with = "copy_string")]
     pub broadcast_address: String,
     /// As sent in IDENTIFY. Any 64-bit integer is allowed, as in nsqlookupd.
     pub tcp_port: i64,
