@@ -259,10 +259,19 @@ struct EventContext<'a> {
     origin: Option<BatchOrigin>,
     /// The HTTP client that requested the event, if the batch says so.
     client: Option<&'a Requester>,
-    /// The attachment that a `Claim` is for, if there is one.
-    claimant: Option<AttachmentNumber>,
+    /// The nsqd of a `Claim`, if it is attached to the batch's member.
+    claimant: Option<Claimant>,
     /// The member for which notifications are collected.
     observer: Option<MemberId>,
+}
+
+/// The nsqd that makes a claim.
+#[derive(Debug, Clone, Copy)]
+struct Claimant {
+    /// The attachment that the claim is for.
+    attachment: AttachmentNumber,
+    /// Whether the nsqd has a present attachment at the observing member.
+    is_at_observer: bool,
 }
 
 /// The batch that carries an event.

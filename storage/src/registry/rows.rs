@@ -262,7 +262,8 @@ pub(super) struct KeyWriter(Vec<u8>);
 impl KeyWriter {
     /// A key of this kind.
     pub(super) fn new(kind: u8) -> Self {
-        KeyWriter::with_buffer(Vec::new(), kind)
+        // This holds a key with two numbers, so that only keys with names have to grow.
+        KeyWriter::with_buffer(Vec::with_capacity(1 + 2 * size_of::<u64>()), kind)
     }
 
     /// A key of this kind, reusing a buffer whose contents are discarded.

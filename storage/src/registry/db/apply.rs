@@ -5,11 +5,11 @@ use crate::error::{Error, Result};
 use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::topics::find_or_create;
 use crate::registry::db::{
-    BatchOrigin, Change, EventContext, EventResult, Garbage, Invalidations, Notification,
+    BatchOrigin, Change, Claimant, EventContext, EventResult, Garbage, Invalidations, Notification,
     RegistrationDb,
 };
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
-use crate::registry::rows::{AttachmentNumber, AttachmentRow, Pin};
+use crate::registry::rows::{AttachmentRow, Pin};
 use crate::registry::values::{MemberId, ProducerId, Requester};
 
 /// A step ends after this many rows or events: a few hundred microseconds.
@@ -52,8 +52,8 @@ pub struct ProposalApplier<'a> {
     refused: Vec<(u32, Refusal)>,
     /// The HTTP client that requested the next event.
     client: Option<&'a Requester>,
-    /// The producer and the attachment of the previous event, if that was a `Claim`.
-    claimant: Option<(&'a ProducerId, AttachmentNumber)>,
+    /// The producer and the attachments of the previous event, if that was a `Claim`.
+    claimant: Option<(&'a ProducerId, Claimant)>,
 }
 
 impl RegistrationDb {
@@ -98,6 +98,9 @@ impl<'a> ProposalApplier<'a> {
     /// As [`RegistrationDb::apply`].
     pub fn step(&mut self, db: &mut RegistrationDb) -> Result<StepResult> {
         self.change_set.state_hash = db.state_hash;
+        let batches = self.proposal.batches.iter();
+        let total: usize = batches.map(|batch| batch.events.len()).sum();
+        self.change_set.reserve(total.min(MAX_STEP_EVENTS));
         let mut events = 0;
         let is_last = loop {
             if self.change_set.rows_changed() >= MAX_STEP_ROWS || events >= MAX_STEP_EVENTS {
@@ -203,25 +206,32 @@ impl<'a> ProposalApplier<'a> {
         Ok(())
     }
 
-    /// Finds the attachment of a `Claim`. An nsqd's claims come in runs, and no claim changes an attachment, so only the first of
-    /// a run has to search.
+    /// Finds the attachments of a `Claim`. An nsqd's claims come in runs, and no claim changes an attachment, so only the first
+    /// of a run has to search.
     fn find_claimant(
         &mut self,
         member: MemberId,
         event: &'a Event,
         db: &RegistrationDb,
-    ) -> Option<AttachmentNumber> {
+    ) -> Option<Claimant> {
         // A run ends with its batch, because the next batch may be another member's.
         let previous = self.claimant.take().filter(|_| self.position > 0);
         let Event::Claim { producer, .. } = event else {
             return None;
         };
-        let number = match previous {
-            Some((other, number)) if other == producer => number,
-            _ => db.attachment_of(member, producer)?,
+        let claimant = match previous {
+            Some((other, claimant)) if other == producer => claimant,
+            _ => {
+                let attachments = &db.producer_by_id(producer)?.attachments;
+                let at_observer = self.observer.and_then(|it| attachments.get(&it));
+                Claimant {
+                    attachment: *attachments.get(&member)?,
+                    is_at_observer: at_observer.is_some_and(|number| db.is_present(*number)),
+                }
+            }
         };
-        self.claimant = Some((producer, number));
-        Some(number)
+        self.claimant = Some((producer, claimant));
+        Some(claimant)
     }
 
     fn finish_batch(&mut self, batch: &MemberBatch, db: &mut RegistrationDb) -> Result<()> {
@@ -311,17 +321,12 @@ impl RegistrationDb {
 
     /// Tells the observing member if an accepted event shows that a name is in use.
     fn report_use(&self, source: EventContext, event: &Event, change_set: &mut ChangeSet) {
-        let Some(observer) = source.observer else {
+        let Some((topic, channel)) = source.observer.and(event.used_name()) else {
             return;
         };
-        let Some((topic, channel)) = event.used_name() else {
-            return;
-        };
-        let is_new_use = if let Event::Claim { producer, .. } = event {
-            let attachment = self.attachment_of(observer, producer);
-            !attachment.is_some_and(|number| self.is_present(number))
-        } else {
-            source.client.is_some()
+        let is_new_use = match source.claimant {
+            Some(claimant) => !claimant.is_at_observer,
+            None => source.client.is_some(),
         };
         if let Some(name) = self.shared_key(topic, channel) {
             change_set.notify(Notification::Used { name, is_new_use });
@@ -483,12 +488,12 @@ impl RegistrationDb {
                 self.attach(producer, origin.member, row, change_set)?;
             }
             Event::Claim { topic, channel, .. } => {
-                let Some(number) = source.claimant else {
+                let Some(claimant) = source.claimant else {
                     // The attachment may have expired while the batch was in flight. The owner has to attach again.
                     return Ok(Err(Refusal::NotAttached));
                 };
                 let channel = channel.as_deref();
-                let result = self.claim(number, topic, channel, change_set)?;
+                let result = self.claim(claimant.attachment, topic, channel, change_set)?;
                 if result.is_ok() {
                     self.record_use(topic, channel, change_set)?;
                 }

@@ -28,9 +28,12 @@ impl RegistrationDb {
         member: MemberId,
         producer: &ProducerId,
     ) -> Option<AttachmentNumber> {
-        let number = self.producers_by_id.get(producer)?;
-        let producer = self.producers.get(number)?;
+        let producer = self.producer_by_id(producer)?;
         producer.attachments.get(&member).copied()
+    }
+
+    pub(super) fn producer_by_id(&self, id: &ProducerId) -> Option<&Producer> {
+        self.producers.get(self.producers_by_id.get(id)?)
     }
 
     /// All live attachments of a producer.

@@ -80,6 +80,12 @@ impl Garbage {
 }
 
 impl ChangeSet {
+    /// Makes room for the effects of this many events, most of which have one change and one notification.
+    pub(super) fn reserve(&mut self, events: usize) {
+        self.changes.reserve(events);
+        self.notifications.reserve(events);
+    }
+
     /// Resets the budget of rows for the next event.
     pub(super) fn begin_event(&mut self) {
         self.event_budget = MAX_ROWS_PER_EVENT;

@@ -273,8 +273,13 @@ impl Topic {
         channel: &str,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
-        self.create_channel(name, channel, change_set);
-        let known = expect_found(self.channels.find(channel), channel, "channel")?;
+        let known = match self.channels.find(channel) {
+            Some(known) => known,
+            None => {
+                self.create_channel(name, channel, change_set);
+                expect_found(self.channels.find(channel), channel, "channel")?
+            }
+        };
         let claim = expect_found(self.claims.get_mut(&number), &number, CLAIM_DESCRIPTION)?;
         if claim.channels.contains(known) {
             return Ok(());
