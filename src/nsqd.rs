@@ -14,6 +14,7 @@
 use std::sync::Arc;
 
 use raftlookupd_raft::LogRateLimiter;
+use serde::Serialize;
 
 use crate::config::{AnnounceAllowList, NsqdAck};
 use crate::metrics::Metrics;
@@ -74,13 +75,22 @@ pub(crate) struct IdentifyResponse {
 impl IdentifyResponse {
     /// The JSON body. nsqd only logs the version, but other clients parse it.
     pub(crate) fn body(&self) -> Vec<u8> {
-        let identity = serde_json::json!({
-            "tcp_port": self.tcp_port,
-            "http_port": self.http_port,
-            "version": version::NSQLOOKUPD_VERSION,
-            "hostname": self.hostname,
-            "broadcast_address": self.broadcast_address,
-        });
-        identity.to_string().into_bytes()
+        #[derive(Serialize)]
+        struct Body<'a> {
+            broadcast_address: &'a str,
+            hostname: &'a str,
+            http_port: u16,
+            tcp_port: u16,
+            version: &'a str,
+        }
+        let body = Body {
+            broadcast_address: &self.broadcast_address,
+            hostname: &self.hostname,
+            http_port: self.http_port,
+            tcp_port: self.tcp_port,
+            version: version::NSQLOOKUPD_VERSION,
+        };
+        // Strings and numbers can always be written.
+        serde_json::to_vec(&body).unwrap_or_default()
     }
 }

@@ -1,8 +1,10 @@
 //! Accepts V1 connections, decodes their commands, passes them to the owner, and writes the responses.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -12,6 +14,7 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::coop::consume_budget;
+use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::logging::upstream;
@@ -67,7 +70,7 @@ async fn serve(
     stream: TcpStream,
     remote: SocketAddr,
     state: Arc<TcpState>,
-    permit: ConnectionPermit,
+    mut permit: ConnectionPermit,
     stop: CancellationToken,
 ) {
     let local_ip = stream.local_addr().map(|local| local.ip().to_canonical());
@@ -78,7 +81,7 @@ async fn serve(
         stream,
         remote,
         local_ip: local_ip.ok(),
-        permit,
+        permit: &permit,
         speaks_v1: false,
         is_evicted: false,
         closed_by: ClosedBy::Member,
@@ -97,26 +100,33 @@ async fn serve(
             upstream::exiting(remote);
         }
         connection.responses.clear();
-        let mut stream = Some(connection.stream);
-        if connection.is_evicted {
+        let Connection {
+            stream,
+            is_evicted,
+            open_session,
+            closed_by,
+            state,
+            ..
+        } = connection;
+        let mut stream = Some(stream);
+        if is_evicted {
             // Another client waits for the slot, and should not wait for the registry as well.
             stream = None;
-            connection.permit.free();
+            permit.free();
         }
-        if let Some(OpenSession { session, .. }) = connection.open_session {
-            let state = &connection.state;
+        if let Some(OpenSession { session, .. }) = open_session {
             state.metrics.record_session_event(SessionEvent::Detached);
             if let Some(repair) = &state.repair {
                 repair.close(session);
             }
-            state.owner.close(session, connection.closed_by).await;
+            state.owner.close(session, closed_by).await;
         }
         if let Some(mut stream) = stream {
             // Both sides are done, so errors are ignored. With TLS, a client that reads nothing could block the
             // shutdown and keep its slot.
             tokio::select! {
                 _ = tokio::time::timeout(WRITE_TIMEOUT, stream.shutdown()) => {}
-                () = connection.permit.evicted() => {}
+                () = permit.evicted() => {}
             }
         }
     }
@@ -152,11 +162,11 @@ async fn maybe_accept_tls(
     }
 }
 
-struct Connection {
+struct Connection<'a> {
     stream: Socket,
     remote: SocketAddr,
     local_ip: Option<IpAddr>,
-    permit: ConnectionPermit,
+    permit: &'a ConnectionPermit,
     /// Whether the client has begun with V1's magic. Health checks and other clients are not logged as they come and go.
     speaks_v1: bool,
     /// Whether the connection ends because another client needs its slot.
@@ -177,20 +187,29 @@ struct Connection {
     creations: CreationDetector,
 }
 
-impl Connection {
+impl Connection<'_> {
     /// Serves until the connection ends. Returns `true` if this member is stopping.
     async fn run(&mut self, stop: CancellationToken) -> bool {
         let mut input = vec![0; READ_BUFFER_BYTES];
         let mut output = Vec::new();
         let mut is_open = true;
+        // These wait for the whole connection, because to begin and end a wait would take two locks at each wake-up.
+        let mut stopped = pin!(stop.cancelled());
+        let mut evicted = pin!(self.permit.evicted());
         loop {
             let wants_input = is_open && self.process_commands(&mut is_open).await;
             if !is_open && self.responses.is_empty() {
                 return false;
             }
             let should_read = is_open && wants_input;
+            let input_buffer = should_read.then_some(&mut input[..]);
             match self
-                .next_wakeup(&stop, &mut input, &mut output, should_read)
+                .next_wakeup(
+                    stopped.as_mut(),
+                    evicted.as_mut(),
+                    input_buffer,
+                    &mut output,
+                )
                 .await
             {
                 Wakeup::Stop => return true,
@@ -227,21 +246,19 @@ impl Connection {
                         self.stream.write_all(&output).await?;
                         self.stream.flush().await
                     };
-                    let written = tokio::time::timeout(WRITE_TIMEOUT, written);
                     let written = tokio::select! {
+                        biased;
                         written = written => written,
-                        () = self.permit.evicted() => {
+                        () = &mut evicted => {
                             self.is_evicted = true;
                             return false;
                         }
+                        // The block creates a timer only if the write has to wait.
+                        () = async { sleep(WRITE_TIMEOUT).await } => return false,
                     };
-                    match written {
-                        Ok(Ok(())) => {}
-                        Ok(Err(_)) => {
-                            self.closed_by = ClosedBy::Nsqd;
-                            return false;
-                        }
-                        Err(_) => return false,
+                    if written.is_err() {
+                        self.closed_by = ClosedBy::Nsqd;
+                        return false;
                     }
                     output.clear();
                     self.creations.on_response(Instant::now());
@@ -411,19 +428,23 @@ impl Connection {
         QueuedResponse::Verdict(timer, state.owner.register(session, command))
     }
 
+    /// Waits for the next thing to do. Reads only if there is an `input` buffer.
     async fn next_wakeup(
         &mut self,
-        stop: &CancellationToken,
-        input: &mut [u8],
+        stopped: Pin<&mut impl Future<Output = ()>>,
+        evicted: Pin<&mut impl Future<Output = ()>>,
+        input: Option<&mut [u8]>,
         output: &mut Vec<u8>,
-        should_read: bool,
     ) -> Wakeup {
         self.command_deadline = self.decoder.is_awaiting_command().then(|| {
             let from_now = || Instant::now() + COMMAND_TIMEOUT;
             self.command_deadline.unwrap_or_else(from_now)
         });
-        let deadline = self.command_deadline.unwrap_or_else(Instant::now);
-        let has_deadline = self.command_deadline.is_some();
+        let timed_out = async {
+            sleep_until(self.command_deadline?.into()).await;
+            Some(())
+        };
+        let read = async { Some(self.stream.read(input?).await) };
         let (responses, state) = (&mut self.responses, &self.state);
         let responses_ready = poll_fn(|context| poll_responses(responses, state, output, context));
         let closed = async {
@@ -437,12 +458,12 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            () = stop.cancelled() => Wakeup::Stop,
+            () = stopped => Wakeup::Stop,
             reason = closed => Wakeup::Closed(reason),
-            () = self.permit.evicted() => Wakeup::Evicted,
+            () = evicted => Wakeup::Evicted,
             () = responses_ready => Wakeup::ResponsesReady,
-            count = self.stream.read(input), if should_read => Wakeup::Read(count),
-            () = tokio::time::sleep_until(deadline.into()), if has_deadline => Wakeup::CommandTimedOut,
+            Some(count) = read => Wakeup::Read(count),
+            Some(()) = timed_out => Wakeup::CommandTimedOut,
         }
     }
 
@@ -520,15 +541,21 @@ fn response_for_verdict(
     metrics: &Metrics,
     CommandTimer(command, started_at): CommandTimer,
     verdict: Verdict,
-) -> Vec<u8> {
+) -> Cow<'static, [u8]> {
     let (result, response) = match verdict {
-        Verdict::Done => (CommandResult::Ok, OK.to_vec()),
-        Verdict::Deferred => (CommandResult::Deferred, ProtocolError::Deferred.to_bytes()),
-        Verdict::Withheld => (CommandResult::Deferred, ProtocolError::Withheld.to_bytes()),
+        Verdict::Done => (CommandResult::Ok, OK.into()),
+        Verdict::Deferred => (
+            CommandResult::Deferred,
+            ProtocolError::Deferred.to_bytes().into(),
+        ),
+        Verdict::Withheld => (
+            CommandResult::Deferred,
+            ProtocolError::Withheld.to_bytes().into(),
+        ),
         Verdict::Unavailable | Verdict::NeedsBarrier => {
             metrics.record_session_event(SessionEvent::Unavailable);
             let response = ProtocolError::Unavailable.to_bytes();
-            (CommandResult::Unavailable, response)
+            (CommandResult::Unavailable, response.into())
         }
     };
     metrics.record_command(command, result, started_at.elapsed());

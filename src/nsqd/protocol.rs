@@ -9,6 +9,7 @@ pub(crate) mod identify;
 
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
 
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
@@ -162,15 +163,15 @@ impl Decoder {
             self.searched = self.input.len();
             return DecodeStep::NeedInput;
         }
-        let line = self.input[self.consumed..self.consumed + length].to_vec();
+        let line = self.consumed..self.consumed + length;
         self.consumed += length + 1;
         self.searched = self.consumed;
-        self.decode_command(&line)
+        self.decode_command(line)
     }
 
-    /// Decodes a line without its LF. Single spaces separate the words, so two spaces enclose an empty word.
-    fn decode_command(&mut self, line: &[u8]) -> DecodeStep {
-        let mut words = trim(line).split(|byte| *byte == b' ');
+    /// Decodes a line of the input without its LF. Single spaces separate the words, so two spaces enclose an empty word.
+    fn decode_command(&mut self, line: Range<usize>) -> DecodeStep {
+        let mut words = trim(&self.input[line]).split(|byte| *byte == b' ');
         let verb = match words.next().unwrap_or_default() {
             b"PING" => return DecodeStep::Emit(Action::Ping),
             b"IDENTIFY" if self.is_identified => {
@@ -265,7 +266,7 @@ fn parse_registration<'a>(
         return Err(ProtocolError::BadChannel(verb, name.to_vec()));
     }
     // Valid names are ASCII.
-    let text = |name| String::from_utf8_lossy(name).into_owned();
+    let text = |name| str::from_utf8(name).unwrap_or_default().to_owned();
     Ok(match verb {
         RegistrationVerb::Register => Action::Claim(text(topic), channel.map(text)),
         RegistrationVerb::Unregister => Action::Release(text(topic), channel.map(text)),
@@ -423,7 +424,7 @@ pub(crate) fn is_valid_name(name: &[u8]) -> bool {
         && !base.is_empty()
         && base
             .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(byte))
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
 }
 
 #[cfg(test)]

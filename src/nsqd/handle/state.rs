@@ -64,9 +64,10 @@ impl OwnerState {
 
     pub(super) fn now(&self) -> Now {
         let (clock, at) = self.clock;
+        let now = Instant::now();
         Now {
-            monotonic: self.started_at.elapsed(),
-            cluster: clock.saturating_add(to_millis(at.elapsed())),
+            monotonic: now.duration_since(self.started_at),
+            cluster: clock.saturating_add(to_millis(now.duration_since(at))),
         }
     }
 

@@ -68,11 +68,13 @@ impl Owner {
         }
         // Receipts already have their `OK`, and HTTP requests wait for them, so they go first.
         let receipts = self.take_receipts(budget, db);
+        let mut events = Vec::with_capacity(receipts.len());
+        events.extend(receipts.iter().filter_map(Receipt::event));
         let mut builder = BatchBuilder {
             db,
             budget,
             local,
-            events: receipts.iter().filter_map(Receipt::event).collect(),
+            events,
             changes: Vec::new(),
             bytes: receipts.iter().map(Receipt::bytes).sum(),
             comparisons_left: MAX_COMPARISONS_PER_BATCH,
