@@ -20,14 +20,14 @@ use raftlookupd_storage::registry::values::MemberId;
 /// The last batches that this process has sent and applied.
 #[derive(Debug, Default)]
 pub(crate) struct BatchTracker {
-    last_sent: Option<MemberBatch>,
+    last_sent: Option<Arc<MemberBatch>>,
     /// For each member, the proposal that contains its last applied batch.
     last_applied: BTreeMap<MemberId, Arc<Proposal>>,
 }
 
 impl BatchTracker {
     /// Must be called before a batch is sent for the first time.
-    pub(crate) fn record_sent(&mut self, batch: MemberBatch) {
+    pub(crate) fn record_sent(&mut self, batch: Arc<MemberBatch>) {
         self.last_sent = Some(batch);
     }
 
