@@ -329,6 +329,15 @@ mod tests {
     }
 
     #[test]
+    fn a_shortage_is_recognized_in_the_message_of_its_error() {
+        let message = |errno: Errno| Error::io("sync", Path::new("log"))(errno.into()).to_string();
+        for errno in SHORTAGES {
+            assert!(quotes_shortage(&message(errno)), "{}", message(errno));
+        }
+        assert!(!quotes_shortage(&message(Errno::IO)));
+    }
+
+    #[test]
     fn io_errors_are_classified_by_action_and_number() {
         use ErrorClass::{Damage, Fatal, ResourceShortage};
         for (errno, reading, writing) in [

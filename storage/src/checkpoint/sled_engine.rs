@@ -436,6 +436,19 @@ mod tests {
         Engine::open(&WriteGate::for_tests(data_path)).unwrap()
     }
 
+    /// sled reports a held lock only in the text of its error.
+    #[test]
+    fn a_held_lock_is_recognized() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = || sled::Config::new().path(dir.path());
+        let _holder = config().open().unwrap();
+        let Err(sled::Error::Io(error)) = config().open() else {
+            panic!("the second open has no I/O error");
+        };
+        assert!(is_locked(&error), "{error}");
+        assert!(!is_locked(&ErrorKind::PermissionDenied.into()));
+    }
+
     #[test]
     fn batches_change_a_table() {
         let dir = tempfile::tempdir().unwrap();

@@ -89,7 +89,9 @@ fn a_stale_backup_requires_the_flag() {
         (&["backup", "-"][..], "consistency=linearizable"),
         (&["backup", "-", "--stale"], "consistency=stale"),
     ] {
-        run_cli(&[port], args).expect_code(4);
+        let output = run_cli(&[port], args).expect_code(4);
+        let suggests_flag = output.stderr.contains("--stale backs up");
+        assert_eq!(suggests_flag, !args.contains(&"--stale"), "{output:?}");
         let mut queries = Vec::from_iter(requests.try_iter());
         queries.dedup();
         assert_eq!(queries, [consistency]);

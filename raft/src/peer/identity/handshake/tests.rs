@@ -6,6 +6,7 @@ use raftlookupd_storage::encoding::encode;
 use tokio::time::sleep;
 
 use super::*;
+use crate::peer::connection::DialError;
 use crate::peer::identity::boot_history::AckWatermark;
 use crate::peer::identity::handshake::wire::PRELUDE_BYTES;
 use crate::peer::identity::rollback::Evidence;
@@ -202,11 +203,17 @@ fn a_dial_back_that_the_allowlist_has_refused_does_not_blame_the_address() {
             address,
             reason,
         }
+        .truncated()
         .to_string()
     };
-    let source_ip = [10, 0, 0, 33].into();
-    let refused = describe(ConnectionRefusal::NotAllowed { source_ip }.to_string());
-    assert!(refused.contains("10.0.0.33") && refused.contains("--peer-allow"));
+    // The advice depends on the text of this error, of which only the beginning crosses the wire.
+    let source_ip = IpAddr::from([0xfd12; 8]);
+    let error = DialError::Rejected {
+        peer: "n".repeat(63),
+        refusal: ConnectionRefusal::NotAllowed { source_ip },
+    };
+    let refused = describe(error.to_string());
+    assert!(refused.contains(&source_ip.to_string()) && refused.contains("--peer-allow"));
     assert!(!refused.contains("--peer-broadcast-address"), "{refused}");
     assert!(describe("timed out".into()).ends_with("correct its --peer-broadcast-address"));
 }
