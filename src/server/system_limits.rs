@@ -108,10 +108,14 @@ fn count_threads(user: &str, required: usize, wanted: usize) -> Result<usize> {
 /// `None` for other panics. That can happen after the check, because other processes share the limit.
 pub fn describe_spawn_failure(info: &PanicHookInfo<'_>) -> Option<String> {
     let message = panic_message(info.payload());
-    let is_spawn_failure = ["OS can't spawn", "failed to spawn"]
+    is_spawn_failure(message)
+        .then(|| format!("cannot start a thread ({message}): {THREAD_LIMIT_ADVICE}"))
+}
+
+fn is_spawn_failure(panic_message: &str) -> bool {
+    ["OS can't spawn", "failed to spawn"]
         .iter()
-        .any(|start| message.starts_with(start));
-    is_spawn_failure.then(|| format!("cannot start a thread ({message}): {THREAD_LIMIT_ADVICE}"))
+        .any(|start| panic_message.starts_with(start))
 }
 
 /// Starts a thread that waits until the sender is dropped.
@@ -202,6 +206,35 @@ fn connection_limits(files: u64, has_repairs: bool) -> ConnectionLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The libraries name this cause only in the texts of their panics.
+    #[test]
+    fn recognizes_each_library_that_cannot_start_a_thread() {
+        const HUGE_STACK: &str = "4000000000000000000";
+        // The standard library reads this variable only once, so the test repeats itself in another process.
+        if std::env::var("RUST_MIN_STACK").as_deref() != Ok(HUGE_STACK) {
+            let output = std::process::Command::new(std::env::current_exe().unwrap())
+                .args([
+                    "recognizes_each_library_that_cannot_start",
+                    "--test-threads=1",
+                ])
+                .env("RUST_MIN_STACK", HUGE_STACK)
+                .output()
+                .unwrap();
+            let report = String::from_utf8(output.stdout).unwrap();
+            return assert!(report.contains("ok. 1 passed"), "{report}");
+        }
+        let starts: [fn(); 3] = [
+            || drop(std::thread::spawn(|| {})),
+            || drop(tokio::runtime::Runtime::new()),
+            || drop(tracing_appender::non_blocking(io::sink())),
+        ];
+        for start in starts {
+            let panic = std::panic::catch_unwind(start).unwrap_err();
+            assert!(is_spawn_failure(panic_message(&*panic)));
+        }
+        assert!(!is_spawn_failure("index out of bounds"));
+    }
 
     #[test]
     fn divides_open_files_among_the_interfaces() {
