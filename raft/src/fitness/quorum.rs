@@ -9,9 +9,18 @@ pub(crate) fn spare(
     voter_sets: &[BTreeSet<MemberId>],
     members: &BTreeSet<MemberId>,
 ) -> Option<usize> {
+    spare_among(voter_sets, |id| members.contains(&id))
+}
+
+/// Like [`spare`], for the voters that count.
+fn spare_among(
+    voter_sets: &[BTreeSet<MemberId>],
+    counts: impl Fn(MemberId) -> bool,
+) -> Option<usize> {
     let spare_in = |voters: &BTreeSet<MemberId>| {
         let majority = voters.len() / 2 + 1;
-        voters.intersection(members).count().checked_sub(majority)
+        let counted = voters.iter().filter(|id| counts(**id)).count();
+        counted.checked_sub(majority)
     };
     // During a membership change, a quorum needs a majority of each set (thesis, 4.3), so the weaker set decides.
     // Before the first entry there is no set, and no quorum.
@@ -23,8 +32,7 @@ pub(crate) fn is_quorum(
     voter_sets: &[BTreeSet<MemberId>],
     counts: impl Fn(MemberId) -> bool,
 ) -> bool {
-    let voters = voter_sets.iter().flatten().copied();
-    spare(voter_sets, &voters.filter(|id| counts(*id)).collect()).is_some()
+    spare_among(voter_sets, counts).is_some()
 }
 
 /// Takes the place of the error for a link that opens connections, but is too slow to replicate over. Members send
