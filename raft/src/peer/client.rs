@@ -155,14 +155,18 @@ impl PeerClient {
             return Err(CallError::NotJoined);
         }
         let deadline = Instant::now() + deadline;
-        let response = async {
-            let mut frame = encode_request(request, Q::CLASS)?;
-            let transfer_time = Duration::from_secs(frame.len() as u64 / MIN_BYTES_PER_SECOND);
-            let deadline = deadline + transfer_time;
-            let result = self.pool.send(to, node, Q::CLASS, &mut frame, deadline);
-            unwrap_response::<Q>(result.await?)
+        let response = match encode_request(request, Q::CLASS) {
+            Ok(mut frame) => {
+                let transfer_time = Duration::from_secs(frame.len() as u64 / MIN_BYTES_PER_SECOND);
+                let deadline = deadline + transfer_time;
+                let sent = self
+                    .pool
+                    .send(to, node, Q::CLASS, &mut frame, deadline)
+                    .await;
+                sent.map_err(CallError::from).and_then(unwrap_response::<Q>)
+            }
+            Err(error) => Err(error),
         };
-        let response = response.await;
         self.record_outcome(to, node, response.as_ref().err());
         response
     }

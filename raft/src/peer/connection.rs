@@ -32,6 +32,7 @@ use crate::peer::identity::handshake::{
 };
 use crate::peer::identity::rollback::WitnessRecord;
 use crate::peer::message::{ConnectionClass, Response};
+use crate::reusable_timer::ReusableTimer;
 use crate::socket_options::set_incoming_options;
 use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
 
@@ -229,6 +230,8 @@ pub(crate) struct Connection {
     /// A request may have been sent partially, or the peer has failed.
     is_broken: bool,
     pub(super) idle_since: Instant,
+    /// Times the calls of the pool.
+    pub(super) timer: ReusableTimer,
 }
 
 impl Connection {
@@ -340,6 +343,7 @@ pub(crate) async fn dial(
         outstanding_since: Instant::now(),
         is_broken: false,
         idle_since: Instant::now(),
+        timer: ReusableTimer::default(),
     };
     Ok((connection, outcome))
 }

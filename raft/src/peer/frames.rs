@@ -4,6 +4,7 @@
 //! request, its response is simply skipped.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
@@ -14,6 +15,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 /// Size of the length and the request id.
 const HEADER_BYTES: usize = 8;
+
+/// Enough for the messages of reads and for heartbeats, so that their buffers need not grow.
+const INITIAL_FRAME_BYTES: usize = 128;
 
 /// Limits the buffer that a connection keeps between two frames, however large they were.
 const MAX_RETAINED_BUFFER_BYTES: usize = 16 * 1024;
@@ -96,8 +100,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
             {
                 return false;
             }
-            let mut chunk = [0; 1024];
-            let mut buffer = ReadBuf::new(&mut chunk);
+            let mut chunk = [MaybeUninit::uninit(); 1024];
+            let mut buffer = ReadBuf::uninit(&mut chunk);
             let mut context = Context::from_waker(Waker::noop());
             match Pin::new(&mut self.stream).poll_read(&mut context, &mut buffer) {
                 Poll::Pending => return true,
@@ -150,7 +154,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
 
 /// Encodes a value as a frame. The request id is set later.
 pub(crate) fn encode_frame<T: Serialize>(value: &T, max_frame_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; HEADER_BYTES];
+    let mut frame = Vec::with_capacity(INITIAL_FRAME_BYTES);
+    frame.extend_from_slice(&[0; HEADER_BYTES]);
     encode_into(&mut frame, "a peer message", value).map_err(io::Error::other)?;
     let length = frame.len().saturating_sub(HEADER_BYTES);
     if length > max_frame_bytes {

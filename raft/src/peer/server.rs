@@ -8,12 +8,14 @@ mod limiter;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
@@ -27,6 +29,7 @@ use crate::peer::identity::handshake::{
     PeerIdentity, RemoteCaller,
 };
 use crate::peer::message::{ConnectionClass, Request, Response};
+use crate::reusable_timer::ReusableTimer;
 use crate::timing::{CONNECTION_TIMEOUT, HANDSHAKE_TIMEOUT};
 use limiter::SlotGroup;
 
@@ -322,22 +325,27 @@ impl<S: RpcService> Server<S> {
         sender: RemoteCaller,
         max_bytes: usize,
     ) -> io::Result<()> {
+        let mut timer = ReusableTimer::default();
+        let deadline = || Instant::now() + CONNECTION_TIMEOUT;
         loop {
             let (request_id, request) =
-                tokio::time::timeout(CONNECTION_TIMEOUT, frames.receive()).await??;
+                timer.timeout_at(deadline, pin!(frames.receive())).await??;
             if !self.service.is_still_verified(sender.clone()) {
                 let reason = "another process acts for the member now";
                 return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
             }
+            let handled = pin!(self.service.handle(sender.clone(), request));
             let response = tokio::select! {
                 biased;
-                response = tokio::time::timeout(CONNECTION_TIMEOUT, self.service.handle(sender.clone(), request)) => response?,
+                response = timer.timeout_at(deadline, handled) => response?,
                 // The caller has timed out and will dial again. Without this branch, abandoned requests would pile up.
                 error = frames.wait_for_close() => return Err(error),
             };
             let mut frame = encode_frame(&response, max_bytes)?;
             set_request_id(&mut frame, request_id);
-            tokio::time::timeout(CONNECTION_TIMEOUT, frames.send(&frame)).await??;
+            timer
+                .timeout_at(deadline, pin!(frames.send(&frame)))
+                .await??;
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 
 use super::{RecordAuthenticator, TOKEN_BYTES};
 
@@ -14,9 +14,12 @@ const MAX_RECORD_BYTES: usize = 16 * 1024;
 /// Size of a record's length field.
 const RECORD_HEADER_BYTES: usize = 2;
 
+/// A shorter record takes one system call, instead of one for its length, one for the rest, and one that finds nothing.
+const READ_BUFFER_BYTES: usize = 1024;
+
 /// A byte stream between two authenticated ends.
 pub(crate) struct AuthenticatedStream<S> {
-    stream: S,
+    stream: BufReader<S>,
     authenticator: RecordAuthenticator,
     /// Received bytes of the next record.
     partial_record: Vec<u8>,
@@ -30,10 +33,10 @@ pub(crate) struct AuthenticatedStream<S> {
     write_offset: usize,
 }
 
-impl<S> AuthenticatedStream<S> {
+impl<S: AsyncRead> AuthenticatedStream<S> {
     pub(crate) fn new(stream: S, authenticator: RecordAuthenticator) -> Self {
         AuthenticatedStream {
-            stream,
+            stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
             authenticator,
             partial_record: Vec::new(),
             verified_record: Vec::new(),
@@ -70,7 +73,7 @@ impl<S> AuthenticatedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AuthenticatedStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AuthenticatedStream<S> {
     /// Writes the rest of the current record.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(rest) = self.outgoing_record.get(self.write_offset..)
@@ -122,7 +125,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthenticatedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for AuthenticatedStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for AuthenticatedStream<S> {
     /// Accepts one record at a time. The last one is only sent completely by a flush.
     fn poll_write(
         mut self: Pin<&mut Self>,

@@ -346,6 +346,74 @@ async fn an_idle_connection_is_kept_until_the_server_closes_it() {
     assert_eq!(started_at.elapsed().as_secs(), CONNECTION_TIMEOUT.as_secs());
 }
 
+/// A guest's connection whose requests have together taken longer than the timeout, and a further request.
+async fn used_connection(
+    fixture: &Fixture,
+) -> (
+    FramedStream<DuplexStream>,
+    JoinHandle<io::Result<()>>,
+    Vec<u8>,
+) {
+    let max_bytes = ConnectionClass::Small.max_frame_bytes();
+    let (mut stream, ended) = fixture.greet(ConnectionClass::Small).await;
+    let _: HandshakeResponse = handshake::receive(&mut stream).await.unwrap();
+    let mut frames = FramedStream::new(stream, max_bytes);
+    let request = encode_frame(&CONFIRM_LEADER.into_request(), max_bytes).unwrap();
+    for _ in 0..3 {
+        sleep(CONNECTION_TIMEOUT * 3 / 4).await;
+        frames.send(&request).await.unwrap();
+        frames.receive::<Response>().await.unwrap();
+    }
+    sleep(CONNECTION_TIMEOUT / 2).await;
+    (frames, ended, request)
+}
+
+async fn assert_times_out_after(expected: Duration, ended: JoinHandle<io::Result<()>>) {
+    let started_at = Instant::now();
+    let ended = timeout(4 * CONNECTION_TIMEOUT, ended).await.unwrap();
+    assert_eq!(ended.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+    assert_eq!(started_at.elapsed().as_millis(), expected.as_millis());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_caller_times_out_even_if_it_sends_a_part_of_a_request() {
+    let (mut frames, ended, request) = used_connection(&Fixture::new()).await;
+    frames.send(&request[..3]).await.unwrap();
+    assert_times_out_after(CONNECTION_TIMEOUT / 2, ended).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_response_times_out() {
+    let fixture = Fixture::new();
+    let (mut frames, ended, request) = used_connection(&fixture).await;
+    let latency = &fixture.server.service().latency;
+    latency.set(3 * CONNECTION_TIMEOUT).unwrap();
+    frames.send(&request).await.unwrap();
+    assert_times_out_after(CONNECTION_TIMEOUT, ended).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_reads_no_responses_times_out() {
+    let (mut frames, ended, request) = used_connection(&Fixture::new()).await;
+    // More than the buffers hold, so this ends only with the connection.
+    tokio::spawn(async move { frames.send(&request.repeat(100_000)).await });
+    assert_times_out_after(CONNECTION_TIMEOUT, ended).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_call_on_a_connection_has_its_own_deadline() {
+    let (fixture, client) = setup();
+    for deadline in [CALL_TIMEOUT * 9, CALL_TIMEOUT * 3 / 4] {
+        let confirmed = client.call(2, &node(2), CONFIRM_LEADER, deadline).await;
+        assert!(confirmed.unwrap());
+        sleep(CALL_TIMEOUT / 2).await;
+    }
+    let started_at = Instant::now();
+    call(&client, READ_INDEX).await.unwrap_err();
+    assert_eq!(started_at.elapsed().as_millis(), CALL_TIMEOUT.as_millis());
+    assert_eq!(fixture.dial_count(), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_breaks_is_replaced_within_the_call() {
     let (fixture, client) = setup();
