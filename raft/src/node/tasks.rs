@@ -28,7 +28,7 @@
 //! | task | role | period | sends | effect |
 //! |---|---|---|---|---|
 //! | `Server::serve` | any with a peer port | on demand | a handshake, to dial back | serves peers |
-//! | `Barrier::run` | any | on demand | `ReadIndex` or `Lease`; the leader `ConfirmLeader` or `HoldVote` | confirms reads |
+//! | `Barrier::run_rounds` | any | on demand | `ReadIndex` or `Lease`; the leader `ConfirmLeader` or `HoldVote` | confirms reads |
 //! | `Proposer::run` | leader | on demand | - | merges batches into log entries |
 //! | `Batcher::run` | any | on demand | `SubmitBatch` | gets this member's events to the leader |
 //! | `ElectionDriver::run` | voter | `--election-timeout` | `Hello`, `PreVote`, `EarlyVote` | probes a silent leader, and campaigns |

@@ -144,7 +144,7 @@ impl Waiters {
 }
 
 impl Barrier {
-    /// Starts the task that runs the rounds. The task runs on the callers' runtime, because waking a thread of another
+    /// Starts the tasks that run the rounds. They run on the callers' runtime, because waking a thread of another
     /// runtime takes longer than asking the leader.
     pub(crate) fn start(
         client: impl FetchReadIndex,
@@ -161,7 +161,12 @@ impl Barrier {
             round_needed: Notify::new(),
             status: Mutex::default(),
         });
-        tasks.spawn_on(barrier.clone().run(client), runtime);
+        let (client, turn) = (Arc::new(client), Arc::new(tokio::sync::Mutex::new(())));
+        // In one task, each wake-up would poll all loops.
+        for _ in 0..MAX_ROUNDS {
+            let rounds = barrier.clone().run_rounds(client.clone(), turn.clone());
+            tasks.spawn_on(rounds, runtime);
+        }
         barrier
     }
 
@@ -238,15 +243,13 @@ impl Barrier {
         self.started_at.elapsed()
     }
 
-    async fn run(self: Arc<Self>, client: impl FetchReadIndex) {
-        let turn = tokio::sync::Mutex::new(());
-        let [a, b, c, d] = [(); MAX_ROUNDS as usize].map(|()| self.run_rounds(&client, &turn));
-        tokio::join!(a, b, c, d);
-    }
-
     /// Runs one round after the other. Only the loop that has the `turn` begins a round, and it passes the turn on only
     /// during a long round.
-    async fn run_rounds(&self, client: &impl FetchReadIndex, turn: &tokio::sync::Mutex<()>) {
+    async fn run_rounds(
+        self: Arc<Self>,
+        client: Arc<impl FetchReadIndex>,
+        turn: Arc<tokio::sync::Mutex<()>>,
+    ) {
         let mut own_turn = None;
         loop {
             if own_turn.is_none() {
@@ -266,7 +269,7 @@ impl Barrier {
                 continue;
             };
             let started = Instant::now();
-            let mut round = pin!(self.run_round(client));
+            let mut round = pin!(self.run_round(&*client));
             let is_confirmed = match overlap_delay {
                 None => round.await,
                 Some(delay) => match tokio::time::timeout(delay, &mut round).await {
@@ -331,8 +334,10 @@ impl Barrier {
         let Some(index) = client.fetch_read_index().await else {
             return false;
         };
-        let applied = self.source.state.wait_applied(index);
-        matches!(tokio::time::timeout(APPLY_TIMEOUT, applied).await, Ok(true))
+        let state = &self.source.state;
+        // Most rounds have nothing to wait for, and need no timer.
+        state.applied_index() >= index
+            || tokio::time::timeout(APPLY_TIMEOUT, state.wait_applied(index)).await == Ok(true)
     }
 }
 

@@ -29,7 +29,8 @@ use crate::consensus::registry_state::RegistryState;
 use crate::peer::client::{CallError, PeerClient};
 use crate::peer::message::{ConfirmLeaderRequest, HoldVoteRequest, LeaseRequest, ReadIndexRequest};
 use crate::read::clock::ClusterClock;
-use crate::types::{LeaderId, PeerNode};
+use crate::reusable_timer::ReusableTimer;
+use crate::types::LeaderId;
 
 /// How long to wait for the members that responded last time, before the other voters are asked too. Every request
 /// costs a context switch in two processes, and with three voters one response is enough. The delay is several times
@@ -48,7 +49,9 @@ pub(crate) struct ReadIndexClient {
     clock: Arc<ClusterClock>,
     peers: PeerClient,
     /// The members that responded in the last round that this member ran as the leader.
-    last_responders: Mutex<BTreeSet<MemberId>>,
+    last_responders: Mutex<Vec<MemberId>>,
+    /// A round takes it, and puts it back. A round that overlaps gets a new one.
+    hedge_timer: Mutex<ReusableTimer>,
     /// Whether this member requests read leases.
     use_leases: bool,
 }
@@ -66,7 +69,7 @@ impl FetchReadIndex for ReadIndexClient {
         let requested_at = Instant::now();
         let wants_lease = self.use_leases && self.source.read_state.hold_vote(leader);
         let is_committed = self.source.committed_leader().is_some();
-        let round = async {
+        let round = pin!(async {
             if leader.node_id == self.source.view.own_id() {
                 let index = self.confirm_with_quorum(leader, wants_lease).await?;
                 Some((index, wants_lease))
@@ -74,7 +77,7 @@ impl FetchReadIndex for ReadIndexClient {
                 self.request_from_leader(leader, wants_lease && is_committed)
                     .await
             }
-        };
+        });
         // A round may take longer than an election. The leader may also have been replaced while this member was down.
         let (index, is_lease_granted) = tokio::select! {
             biased;
@@ -112,6 +115,7 @@ impl ReadIndexClient {
             clock,
             peers,
             last_responders: Mutex::default(),
+            hedge_timer: Mutex::default(),
             use_leases: false,
         }
     }
@@ -157,12 +161,16 @@ impl ReadIndexClient {
         let log_error =
             |error: &CallError| tracing::debug!(leader = node.name, %error, "no read index");
         let (read_index, is_lease_granted) = if wants_lease {
-            let call = peers.call(id, &node, LeaseRequest { leader }, timeout);
-            let lease = call.await.inspect_err(log_error).ok()??;
+            let response = peers
+                .call(id, &node, LeaseRequest { leader }, timeout)
+                .await;
+            let lease = response.inspect_err(log_error).ok()??;
             (lease.read_index, lease.is_lease_granted)
         } else {
-            let call = peers.call(id, &node, ReadIndexRequest { leader }, timeout);
-            (call.await.inspect_err(log_error).ok()??, false)
+            let response = peers
+                .call(id, &node, ReadIndexRequest { leader }, timeout)
+                .await;
+            (response.inspect_err(log_error).ok()??, false)
         };
         // The response may have sat in the socket buffer while this process was suspended.
         if requested_at.elapsed() < rpc_timeout {
@@ -177,19 +185,23 @@ impl ReadIndexClient {
         // Take the index first. A quorum that still follows this leader afterwards proves that no later leader had
         // committed anything when the read began.
         let index = self.source.read_index(leader)?;
-        let mut confirmed = BTreeSet::from([self.source.view.own_id()]);
-        if self.source.is_quorum(&confirmed) {
+        let own_id = self.source.view.own_id();
+        let is_quorum = |others: &[MemberId]| {
+            self.source
+                .is_quorum_of(|id| id == own_id || others.contains(&id))
+        };
+        if is_quorum(&[]) {
             return Some(index);
         }
-        let mut others = self.source.view.other_voters();
-        let last_responders = self.last_responders.lock().clone();
-        let is_quorum = |members: &BTreeSet<MemberId>| self.source.is_quorum(members);
         // Ask only as many voters as a quorum needs, and prefer those that responded last time. This saves messages on
         // every read.
-        let first = order_by_responsiveness(&mut others, &last_responders, &confirmed, is_quorum);
-        let mut in_flight = self.request_confirmations(&others[..first], leader, wants_lease);
-        let mut rest = Some(&others[first..]);
-        let mut hedge_timer = pin!(tokio::time::sleep(HEDGE_DELAY));
+        let mut others = self.source.view.other_voter_ids();
+        let last_responders = self.last_responders.lock().clone();
+        let (first, rest) = split_by_responsiveness(&mut others, &last_responders, is_quorum);
+        let mut in_flight = self.request_confirmations(first, leader, wants_lease);
+        let (mut confirmed, mut rest) = (Vec::new(), Some(rest));
+        let mut timer = std::mem::take(&mut *self.hedge_timer.lock());
+        let mut hedge_timer = timer.sleep_until(Instant::now() + HEDGE_DELAY);
         // Stops at a quorum. Later responses are skipped when they arrive.
         let has_quorum = poll_fn(|context| {
             loop {
@@ -202,7 +214,7 @@ impl ReadIndexClient {
                         false
                     }
                 });
-                if self.source.is_quorum(&confirmed) {
+                if is_quorum(&confirmed) {
                     return Poll::Ready(true);
                 }
                 // Ask all other voters as soon as one refuses or is late, so that a dead voter costs only a short
@@ -221,49 +233,44 @@ impl ReadIndexClient {
         })
         .await;
         *self.last_responders.lock() = confirmed;
+        *self.hedge_timer.lock() = timer;
         has_quorum.then_some(index)
     }
 
     fn request_confirmations<'a>(
         &'a self,
-        others: &'a [(MemberId, PeerNode)],
+        others: &[MemberId],
         leader: LeaderId,
         wants_lease: bool,
     ) -> Vec<ConfirmationFuture<'a>> {
         let (peers, timeout) = (&self.peers, self.response_timeout());
-        let ask = |(id, node): &'a (MemberId, PeerNode)| -> ConfirmationFuture<'a> {
+        let ask = |&id: &MemberId| -> ConfirmationFuture<'a> {
             Box::pin(async move {
+                let node = self.source.view.node(id)?;
                 let follows = if wants_lease {
                     let request = HoldVoteRequest { leader };
-                    peers.call(*id, node, request, timeout).await
+                    peers.call(id, &node, request, timeout).await
                 } else {
                     let request = ConfirmLeaderRequest { leader };
-                    peers.call(*id, node, request, timeout).await
+                    peers.call(id, &node, request, timeout).await
                 };
-                matches!(follows, Ok(true)).then_some(*id)
+                matches!(follows, Ok(true)).then_some(id)
             })
         };
         others.iter().map(ask).collect()
     }
 }
 
-/// Moves the members that responded last time to the front. Returns how many members from the front make a quorum,
-/// together with the members that have already confirmed the leader.
-fn order_by_responsiveness<T>(
-    others: &mut [(MemberId, T)],
-    last_responders: &BTreeSet<MemberId>,
-    confirmed: &BTreeSet<MemberId>,
-    is_quorum: impl Fn(&BTreeSet<MemberId>) -> bool,
-) -> usize {
-    others.sort_by_key(|(id, _)| !last_responders.contains(id));
-    let mut members = confirmed.clone();
-    others
-        .iter()
-        .position(|(id, _)| {
-            members.insert(*id);
-            is_quorum(&members)
-        })
-        .map_or(others.len(), |last| last + 1)
+/// Splits the other voters into as few as make a quorum with this member, and the rest. Those that responded last time
+/// come first.
+fn split_by_responsiveness<'a>(
+    others: &'a mut [MemberId],
+    last_responders: &[MemberId],
+    is_quorum: impl Fn(&[MemberId]) -> bool,
+) -> (&'a [MemberId], &'a [MemberId]) {
+    others.sort_by_key(|id| !last_responders.contains(id));
+    let needed = (1..others.len()).find(|count| is_quorum(&others[..*count]));
+    others.split_at(needed.unwrap_or(others.len()))
 }
 
 /// The local state from which a member computes a read index.
@@ -310,14 +317,18 @@ impl ReadIndexSource {
 
     /// Whether these members are a quorum in the leader's newest membership.
     pub(crate) fn is_quorum(&self, confirmed: &BTreeSet<MemberId>) -> bool {
+        self.is_quorum_of(|id| confirmed.contains(&id))
+    }
+
+    fn is_quorum_of(&self, counts: impl Fn(MemberId) -> bool) -> bool {
         // No set of members is a quorum while the view does not show the newest membership.
         let is_newest = self.view.membership_index() >= self.read_state.membership_index();
-        is_newest && self.view.is_quorum(confirmed)
+        is_newest && self.view.is_quorum_of(counts)
     }
 
     /// Whether this member and one other are a quorum.
     pub(crate) fn is_quorum_with(&self, other: MemberId) -> bool {
-        self.is_quorum(&BTreeSet::from([self.view.own_id(), other]))
+        self.is_quorum_of(|id| id == self.view.own_id() || id == other)
     }
 }
 

@@ -108,6 +108,24 @@ fn the_request_is_hedged_when_the_first_follower_is_slow() {
 }
 
 #[test]
+fn each_round_waits_for_the_whole_hedge_delay() {
+    run(async {
+        let fixture = Fixture::new(&[1, 2, 3]);
+        // Together, these rounds take several times the delay.
+        fixture.set_response(2, 2, true);
+        for _ in 0..10 {
+            assert_eq!(fixture.run_round().await.1, [2]);
+        }
+        fixture.script.lock().clear();
+        fixture.set_response(3, 0, true);
+        let (index, asked, took) = fixture.run_round().await;
+        assert_eq!((index, asked), (Some(5), vec![2, 3]));
+        let delay = HEDGE_DELAY.as_millis();
+        assert!((delay..delay + 3).contains(&took), "{took} ms");
+    });
+}
+
+#[test]
 fn without_a_majority_there_is_no_index() {
     run(async {
         let fixture = Fixture::new(&[1, 2, 3, 4, 5]);
@@ -150,11 +168,9 @@ fn a_minimal_quorum_of_the_last_responders_is_asked_first() {
         // A member that is gone by now.
         (3, vec![9], vec![2]),
     ] {
-        let mut others: Vec<(MemberId, ())> = (2..=voters).map(|id| (id, ())).collect();
-        let (me, last_responders) = (BTreeSet::from([1]), BTreeSet::from_iter(last_responders));
-        let is_majority = |members: &BTreeSet<MemberId>| members.len() as u64 > voters / 2;
-        let first = order_by_responsiveness(&mut others, &last_responders, &me, is_majority);
-        let asked: Vec<MemberId> = others[..first].iter().map(|(id, ())| *id).collect();
+        let mut others: Vec<MemberId> = (2..=voters).collect();
+        let is_majority = |others: &[MemberId]| 1 + others.len() as u64 > voters / 2;
+        let (asked, _) = split_by_responsiveness(&mut others, &last_responders, is_majority);
         assert_eq!(
             asked, expected,
             "of {voters} voters, after {last_responders:?}"
@@ -164,12 +180,9 @@ fn a_minimal_quorum_of_the_last_responders_is_asked_first() {
 
 #[test]
 fn all_are_asked_if_they_are_no_quorum() {
-    let mut others = [(2, ()), (3, ())];
-    let nobody = BTreeSet::new();
-    assert_eq!(
-        order_by_responsiveness(&mut others, &nobody, &nobody, |_| false),
-        2
-    );
+    let mut others = [2, 3];
+    let (asked, _) = split_by_responsiveness(&mut others, &[], |_| false);
+    assert_eq!(asked, [2, 3]);
 }
 
 #[test]
