@@ -158,7 +158,7 @@ impl HttpInterface {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let accept = request.headers().get(ACCEPT).cloned();
         let remote: SocketAddr = client.remote();
-        request.extensions_mut().insert(client);
+        request.extensions_mut().insert(client.clone());
         let rate_limit_error = self
             .state
             .request_limiter
@@ -177,16 +177,23 @@ impl HttpInterface {
         };
         let denial = response.extensions_mut().remove::<AuthError>();
         let response = client_quirks::adapt_response(&method, &uri, accept.as_ref(), response);
-        let (path, status) = (uri.path(), response.status().as_u16());
+        let (path, status) = (uri.path(), response.status());
         let elapsed = started.elapsed();
         let waited = response.extensions().get();
         let processing_time = waited.map_or(elapsed, |LongPollWait(waited)| {
             elapsed.saturating_sub(*waited)
         });
         let metrics = &self.state.metrics.http;
-        metrics.record_request(path, status, processing_time);
+        metrics.record_request(path, status.as_u16(), processing_time);
         let is_debug = is_rate_limited || POLLED_PATHS.contains(&path) && denial.is_none();
-        upstream::http_request(is_debug, &method, &uri, status, remote, elapsed);
+        upstream::http_request(
+            is_debug,
+            &method,
+            &uri,
+            status,
+            client.remote_text(),
+            elapsed,
+        );
         // The line above has the format of nsqlookupd, which has no place for a token.
         if let Some(AuthError::Forbidden(scope, by)) = denial {
             tracing::info!(%by, %remote, scope = scope.name(), "request refused: the token lacks the scope");
@@ -280,7 +287,9 @@ impl AppState {
             return Ok(node.clone());
         }
         let mut receiver = self.node.clone();
-        let node = tokio::time::timeout(REGISTRY_LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
+        let loaded = receiver.wait_for(Option::is_some);
+        // Boxed, so that the futures of requests that do not wait stay small.
+        let node = Box::pin(tokio::time::timeout(REGISTRY_LOAD_TIMEOUT, loaded))
             .await
             .ok()
             .and_then(|receiver| receiver.ok()?.clone());

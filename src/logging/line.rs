@@ -1,10 +1,11 @@
 //! Formats `tracing` events as log lines, as text or JSON.
 
 use std::borrow::Cow;
-use std::fmt;
-use std::fmt::Debug;
+use std::cell::RefCell;
+use std::fmt::{self, Debug, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use chrono::{Local, SecondsFormat, Utc};
+use chrono::{DateTime, Local, SecondsFormat, Utc};
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -20,6 +21,9 @@ use crate::text::json;
 /// Limit of the message and of each field in a line.
 const MAX_FIELD_BYTES: usize = 2 * 1024;
 
+/// Enough for most messages, and for what precedes a message, so that their buffers need not grow.
+const INITIAL_TEXT_BYTES: usize = 128;
+
 /// Renders a line, without its LF.
 pub(super) fn render(
     settings: &LogSettings,
@@ -30,11 +34,12 @@ pub(super) fn render(
 ) -> String {
     match settings.format {
         LogFormat::Text => {
-            let time = Local::now().format("%Y/%m/%d %H:%M:%S%.6f");
-            let mut line = format!("{}{time} {level}: ", settings.prefix);
-            line.push_str(&escape(&truncate(message)));
+            let mut line = String::with_capacity(INITIAL_TEXT_BYTES + message.len());
+            line.push_str(&settings.prefix);
+            push_local_time(&mut line, SystemTime::now());
+            line.extend([" ", level, ": ", &escape(&truncate(message))]);
             for (name, value) in fields {
-                line.push_str(&format!(" {name}="));
+                line.extend([" ", name, "="]);
                 let text = match value {
                     Value::String(text) if text.is_empty() || text.contains([' ', '"']) => {
                         format!("{:?}", truncate(text)).into()
@@ -69,6 +74,33 @@ pub(super) fn render(
             json::escape_serialized(&Value::Object(object).to_string())
         }
     }
+}
+
+/// Appends a time like `2006/01/02 15:04:05.000000`.
+fn push_local_time(line: &mut String, time: SystemTime) {
+    thread_local! {
+        /// The second of this thread's last line, and its text. Formatting it takes longer than the rest of a line.
+        static LAST_SECOND: RefCell<Option<(u64, String)>> = const { RefCell::new(None) };
+    }
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let second = since_epoch.as_secs();
+    let format = || {
+        DateTime::<Local>::from(time)
+            .format("%Y/%m/%d %H:%M:%S.")
+            .to_string()
+    };
+    let pushed = LAST_SECOND.try_with(|last| {
+        let mut last = last.borrow_mut();
+        last.take_if(|(last, _)| *last != second);
+        let (_, text) = last.get_or_insert_with(|| (second, format()));
+        line.push_str(text);
+    });
+    // A thread that is ending may have dropped its variables.
+    if pushed.is_err() {
+        line.push_str(&format());
+    }
+    // Writing to a string cannot fail.
+    let _ = write!(line, "{:06}", since_epoch.subsec_micros());
 }
 
 /// Truncates text whose length a client controls. Requests of 32 KiB would fill the disk with log lines.
@@ -119,7 +151,8 @@ where
         };
         let EventFields { message, others } = fields;
         let text = render(&self.0, level, metadata.target(), &message, &others);
-        writeln!(writer, "{text}")
+        writer.write_str(&text)?;
+        writer.write_str("\n")
     }
 }
 
@@ -136,7 +169,8 @@ struct MessageVisitor(String);
 impl Visit for MessageVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
-            self.0 = format!("{value:?}");
+            // Writing to a string cannot fail.
+            let _ = write!(self.0, "{value:?}");
         }
     }
 }
@@ -149,7 +183,7 @@ impl EventFields {
     }
 
     fn message_only(event: &Event<'_>) -> EventFields {
-        let mut message = MessageVisitor(String::new());
+        let mut message = MessageVisitor(String::with_capacity(INITIAL_TEXT_BYTES));
         event.record(&mut message);
         EventFields {
             message: message.0,
@@ -246,6 +280,19 @@ mod tests {
             text,
             " WARNING: a\\nb\\u{1b}[2J \u{e9} term=5 leader=b error=\"no quorum\" empty=\"\" missing=[\"b\",\"c\"]"
         );
+    }
+
+    #[test]
+    fn each_line_has_its_own_time() {
+        // The clock can also be set back.
+        for micros in [7, 999_999, 1_000_000, 61_000_120, 5] {
+            let time =
+                UNIX_EPOCH + std::time::Duration::from_micros(1_700_000_000_000_000 + micros);
+            let mut line = String::new();
+            push_local_time(&mut line, time);
+            let expected = DateTime::<Local>::from(time).format("%Y/%m/%d %H:%M:%S%.6f");
+            assert_eq!(line, expected.to_string());
+        }
     }
 
     #[test]

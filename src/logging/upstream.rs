@@ -7,10 +7,10 @@ use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use axum::http::{Method, Uri};
+use axum::http::{Method, StatusCode, Uri};
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 
-use crate::text::durations::format_duration;
+use crate::text::durations::GoDuration;
 
 /// Longer URIs are truncated: clients can send 32 KiB with each request, and could fill the disk with them. No valid
 /// request is this long.
@@ -69,8 +69,8 @@ pub(crate) fn http_request(
     is_debug: bool,
     method: &Method,
     uri: &Uri,
-    status: u16,
-    remote: SocketAddr,
+    status: StatusCode,
+    remote: &str,
     elapsed: Duration,
 ) {
     let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
@@ -80,12 +80,13 @@ pub(crate) fn http_request(
                 target: TARGET,
                 %method,
                 uri = %TruncatedUri(uri),
-                status,
-                %remote,
+                status = status.as_u16(),
+                remote,
                 elapsed_us = micros,
-                "{status} {method} {} ({remote}) {}",
+                "{} {method} {} ({remote}) {}",
+                status.as_str(),
                 TruncatedUri(uri),
-                format_duration(elapsed)
+                GoDuration(elapsed)
             )
         };
     }

@@ -1,6 +1,7 @@
 //! Parses and formats durations as Go does: `300ms`, `1h30m`, `1.5s`, `5m0s`; `0` needs no unit. Reads the wall clock,
 //! in the registry's unit of time.
 
+use std::fmt::{self, Display, Formatter};
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -56,32 +57,38 @@ fn parse_units(text: &str, unit_nanos: fn(&str) -> Option<u128>) -> Result<Durat
 
 /// Formats a duration as Go's `Duration.String` does.
 pub(crate) fn format_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    if seconds == 0 {
-        let nanos = u64::from(duration.subsec_nanos());
-        return match nanos {
-            0 => "0s".into(),
-            1..1_000 => format!("{nanos}ns"),
-            1_000..1_000_000 => format!("{}\u{b5}s", format_decimal(nanos, 3)),
-            _ => format!("{}ms", format_decimal(nanos, 6)),
-        };
-    }
-    let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
-    let rest = (seconds % 60) * 1_000_000_000 + u64::from(duration.subsec_nanos());
-    let rest = format_decimal(rest, 9);
-    match (hours, minutes) {
-        (0, 0) => format!("{rest}s"),
-        (0, minutes) => format!("{minutes}m{rest}s"),
-        (hours, minutes) => format!("{hours}h{minutes}m{rest}s"),
-    }
+    GoDuration(duration).to_string()
 }
 
-/// Formats the number with this many decimal places, without trailing zeros.
-fn format_decimal(number: u64, digits: u32) -> String {
-    let unit = 10_u64.pow(digits);
-    let fraction = format!("{:0width$}", number % unit, width = digits as usize);
-    let text = format!("{}.{}", number / unit, fraction.trim_end_matches('0'));
-    text.trim_end_matches('.').to_string()
+/// Displays a duration as Go's `Duration.String` does.
+pub(crate) struct GoDuration(pub(crate) Duration);
+
+impl Display for GoDuration {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let GoDuration(duration) = self;
+        let (seconds, nanos) = (duration.as_secs(), u64::from(duration.subsec_nanos()));
+        let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
+        if hours > 0 {
+            write!(out, "{hours}h")?;
+        }
+        if seconds >= 60 {
+            write!(out, "{minutes}m")?;
+        }
+        let (whole, mut fraction, mut digits, unit) = match (seconds, nanos) {
+            (0, 1..1_000) => (nanos, 0, 0, "ns"),
+            (0, 1_000..1_000_000) => (nanos / 1_000, nanos % 1_000, 3, "\u{b5}s"),
+            (0, 1_000_000..) => (nanos / 1_000_000, nanos % 1_000_000, 6, "ms"),
+            _ => (seconds % 60, nanos, 9, "s"),
+        };
+        if fraction == 0 {
+            return write!(out, "{whole}{unit}");
+        }
+        while fraction % 10 == 0 {
+            fraction /= 10;
+            digits -= 1;
+        }
+        write!(out, "{whole}.{fraction:0digits$}{unit}")
+    }
 }
 
 /// Parses a range like `300ms..600ms`. The start must be at least 1ms, and the end must be later.

@@ -28,7 +28,10 @@ pub(crate) fn needs_escape(c: char) -> bool {
 /// Replaces the characters that [need it](needs_escape) by escapes such as `\n` and `\u{202e}`. Escaping a text
 /// twice does not change it further.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    if !text.contains(needs_escape) {
+    // Printable ASCII is skipped without decoding it, because every line of the log passes here.
+    let is_unusual = |byte: u8| !matches!(byte, b' '..=b'~');
+    let rest = text.bytes().position(is_unusual).map(|at| &text[at..]);
+    if !rest.is_some_and(|rest| rest.contains(needs_escape)) {
         return text.into();
     }
     let mut escaped = String::with_capacity(text.len() + MAX_ESCAPE_LEN);
@@ -50,6 +53,8 @@ mod tests {
     fn only_characters_that_could_mislead_are_escaped() {
         for (text, expected) in [
             ("bücher \"注文\" \\ שלום", "bücher \"注文\" \\ שלום"),
+            ("a ~\u{7f}", r"a ~\u{7f}"),
+            ("5\u{b5}s\u{85}\u{ad}", "5\u{b5}s\\u{85}\\u{ad}"),
             ("a\r\nb\tc", r"a\r\nb\tc"),
             ("\u{1b}[2J\u{7f}\u{9b}", r"\u{1b}[2J\u{7f}\u{9b}"),
             ("h\u{202e}1\u{2066}\u{200f}", r"h\u{202e}1\u{2066}\u{200f}"),

@@ -37,6 +37,8 @@ pub(in crate::http) struct ClientSocket {
 struct Connection {
     stream: Weak<TcpStream>,
     remote: SocketAddr,
+    /// The same address, formatted once for the log lines of all requests.
+    remote_text: String,
     /// Cancelled when the member stops.
     stop: CancellationToken,
     stall: Arc<WriteStall>,
@@ -62,6 +64,7 @@ impl ClientSocket {
             connection: Arc::new(Connection {
                 stream,
                 remote,
+                remote_text: remote.to_string(),
                 stop,
                 stall: Arc::default(),
             }),
@@ -71,6 +74,10 @@ impl ClientSocket {
 
     pub(in crate::http) fn remote(&self) -> SocketAddr {
         self.connection.remote
+    }
+
+    pub(in crate::http) fn remote_text(&self) -> &str {
+        &self.connection.remote_text
     }
 
     /// Whether the client runs on this member's machine.
