@@ -3,6 +3,7 @@
 
 mod activity;
 pub(super) mod client;
+mod head_timer;
 mod uri_escape;
 
 use std::convert::Infallible;
@@ -21,7 +22,7 @@ use axum::http::{HeaderValue, Request, Version};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::{HttpService, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use socket2::{SockRef, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -36,6 +37,7 @@ use crate::security::socket::{
 };
 use activity::Activity;
 use client::{ClientSocket, WriteStall};
+use head_timer::HeadTimer;
 use uri_escape::{EscapingStream, RequestLengths};
 
 /// How long a client may take to send a request's head. Idle connections are closed after the same time.
@@ -81,9 +83,9 @@ pub(super) async fn serve(
         let has_large_head = lengths.head() > MAX_KEEP_ALIVE_HEAD_BYTES;
         let client_closes = asks_to_close(&request);
         let request = request.map(|body| lengths.track(body));
-        let response = interface.clone().handle_request(request, client.clone());
+        let (interface, client) = (interface.clone(), client.clone());
         async move {
-            let mut response = response.await;
+            let mut response = interface.handle_request(request, client).await;
             // After a body that was not read, the start of the next request is unknown.
             let is_out_of_step = !lengths.is_body_read();
             // Closing the connection later, to make room, could cross the client's next request. Not all clients repeat it.
@@ -172,15 +174,7 @@ where
     B: Body + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_READ_TIMEOUT)
-        .max_buf_size(MAX_HEAD_BYTES)
-        // As in Go, a client that has closed its sending side may still wait for the response.
-        .half_close(true)
-        // Header names in Go's spelling, for clients that compare them case-sensitively.
-        .title_case_headers(true)
-        .serve_connection(TokioIo::new(stream), service);
+    let connection = http1_builder().serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     let served = poll_fn(|context| {
         let polled = connection.as_mut().poll(context);
@@ -203,6 +197,20 @@ where
     };
     connection.as_mut().graceful_shutdown();
     tokio::time::timeout(grace_period, connection).await.ok()
+}
+
+/// Configures hyper for one connection.
+fn http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(HeadTimer::new())
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEAD_BYTES)
+        // As in Go, a client that has closed its sending side may still wait for the response.
+        .half_close(true)
+        // Header names in Go's spelling, for clients that compare them case-sensitively.
+        .title_case_headers(true);
+    builder
 }
 
 fn is_write_timeout(error: &hyper::Error) -> bool {
@@ -458,6 +466,37 @@ mod tests {
         }
         assert!(
             started_at.elapsed() >= LINGER_TIMEOUT && started_at.elapsed() < 2 * LINGER_TIMEOUT
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_head_has_the_whole_timeout_and_no_more() {
+        let (mut client, server) = tokio::io::duplex(1024);
+        let service = service_fn(|request: Request<Incoming>| async move {
+            // The time that a response takes does not count.
+            if request.uri() == "/slow" {
+                tokio::time::sleep(HEADER_READ_TIMEOUT * 5 / 2).await;
+            }
+            Ok::<_, Infallible>(axum::http::Response::new(String::new()))
+        });
+        let served = tokio::spawn(http1_builder().serve_connection(TokioIo::new(server), service));
+        for path in ["/", "/", "/slow", "/"] {
+            tokio::time::sleep(HEADER_READ_TIMEOUT * 3 / 4).await;
+            let head = format!("GET {path} HTTP/1.1\r\n\r\n");
+            client.write_all(head.as_bytes()).await.unwrap();
+            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0, "{path}");
+        }
+        let started_at = Instant::now();
+        // Parts of a head do not extend the time.
+        for part in ["GET / HTTP/1.1\r\n", "Host: a\r\n"] {
+            tokio::time::sleep(HEADER_READ_TIMEOUT / 3).await;
+            client.write_all(part.as_bytes()).await.unwrap();
+        }
+        let ended = tokio::time::timeout(2 * HEADER_READ_TIMEOUT, served).await;
+        assert!(ended.unwrap().unwrap().unwrap_err().is_timeout());
+        assert_eq!(
+            started_at.elapsed().as_secs(),
+            HEADER_READ_TIMEOUT.as_secs()
         );
     }
 

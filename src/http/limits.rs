@@ -33,10 +33,19 @@ where
     B: HttpBody<Data = Bytes>,
     B::Error: Into<BoxError>,
 {
-    let (head, body) = request.into_parts();
-    if body.is_end_stream() {
-        return Ok(Request::from_parts(head, Body::empty()));
+    if request.body().is_end_stream() {
+        return Ok(request.map(|_| Body::empty()));
     }
+    // Boxed, so that the futures of requests without a body stay small.
+    Box::pin(wait_for_body(request)).await
+}
+
+async fn wait_for_body<B>(request: http::Request<B>) -> Result<Request, HttpError>
+where
+    B: HttpBody<Data = Bytes>,
+    B::Error: Into<BoxError>,
+{
+    let (head, body) = request.into_parts();
     if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
         return Err(HttpError::BodyTooLarge);
     }
