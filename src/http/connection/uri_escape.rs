@@ -150,24 +150,31 @@ fn needs_escape(byte: u8) -> bool {
     matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
-/// Whether this is exactly one head, and nothing in it could need an escape. That is true of most requests, and this
+/// Whether this is exactly one ordinary head, whose target needs no escape. That is true of most requests, and this
 /// check takes a fraction of the time of calling [`ParseState::advance`] for each byte.
 fn is_plain_head(received: &[u8]) -> bool {
-    let Some(lines) = received.strip_suffix(b"\r\n") else {
+    let mut line_ends = memchr::memchr_iter(b'\n', received).peekable();
+    let request_line = line_ends.peek().map(|end| &received[..*end]);
+    request_line.is_some_and(is_plain_request_line)
+        && line_ends
+            .map(|end| &received[end + 1..])
+            // An empty line ends the head, with or without a carriage return.
+            .find(|rest| matches!(rest, [b'\r' | b'\n', ..]))
+            .is_some_and(|rest| rest == b"\r\n")
+}
+
+/// Whether a line, without its LF, has a method, a target that needs no escape, and a version.
+fn is_plain_request_line(line: &[u8]) -> bool {
+    let mut parts = line.splitn(2, |byte| *byte == b' ');
+    let [target_and_prefix @ .., b'0' | b'1', b'\r'] = parts.nth(1).unwrap_or_default() else {
         return false;
     };
-    let is_lf = |byte: &u8| *byte == b'\n';
-    // Without early exits, so that the compiler can vectorize both.
-    let needs_escape = lines
-        .iter()
-        .fold(false, |any, byte| any | needs_escape(*byte));
-    let has_lfs = |apart| {
-        let pairs = lines.iter().zip(lines.iter().skip(apart));
-        pairs.fold(false, |any, (one, next)| any | (is_lf(one) & is_lf(next)))
+    let Some([target @ .., b' ']) = target_and_prefix.strip_suffix(HTTP_VERSION_PREFIX) else {
+        return false;
     };
-    // An empty line ends the head, with or without a carriage return.
-    let ends_early = has_lfs(1) | has_lfs(2);
-    lines.ends_with(b"\n") && !needs_escape && !ends_early
+    !target
+        .iter()
+        .any(|byte| *byte == b' ' || needs_escape(*byte))
 }
 
 /// Passes on what a client sends, with escaped targets. With TLS, it wraps the decrypted stream.
@@ -417,6 +424,57 @@ mod tests {
                 "{sent}"
             );
         }
+    }
+
+    /// Whether the parser that reads each byte finds one head that ends with the last byte, and escapes nothing.
+    fn is_plain_byte_by_byte(received: &[u8]) -> bool {
+        let end = received.iter().try_fold(ParseState::Method, |state, byte| {
+            let is_escaped = state == ParseState::Target && needs_escape(*byte);
+            (state != ParseState::Body && !is_escaped).then(|| state.advance(*byte))
+        });
+        end == Some(ParseState::Body)
+    }
+
+    #[test]
+    fn the_quick_check_accepts_only_what_the_parser_leaves_unchanged() {
+        use rand::prelude::*;
+
+        let heads = [
+            "GET / HTTP/1.0\r\n\r\n",
+            "GET /lookup?topic=a HTTP/1.1\r\nHost: h\r\nIf-Match: \"#\"\r\n\r\n",
+        ];
+        assert!(heads.iter().all(|head| is_plain_head(head.as_bytes())));
+        let pieces = [
+            "",
+            "\r",
+            "\n",
+            "\r\n",
+            " ",
+            "#",
+            "\u{e9}",
+            "a",
+            " HTTP/1.1",
+            heads[0],
+        ];
+        let mut accepted = 0;
+        for seed in 0..20_000 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut head = heads.choose(&mut random).unwrap().as_bytes().to_vec();
+            for _ in 0..random.random_range(1..=3) {
+                let start = random.random_range(0..=head.len());
+                let end = head.len().min(start + random.random_range(0..3));
+                head.splice(start..end, pieces.choose(&mut random).unwrap().bytes());
+            }
+            if is_plain_head(&head) {
+                accepted += 1;
+                assert!(
+                    is_plain_byte_by_byte(&head),
+                    "seed {seed}: {}",
+                    head.escape_ascii()
+                );
+            }
+        }
+        assert!(accepted > 1_000, "{accepted}");
     }
 
     #[test]
