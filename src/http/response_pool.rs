@@ -35,6 +35,9 @@ use readers::Readers;
 /// Unit of allocation, sending and accounting.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
 
+/// Copying this many bytes is cheaper than passing them to hyper and the kernel in several pieces.
+const MAX_COPIED_BYTES: u64 = 8 << 10;
+
 /// The size limit of a response about the whole registry: 192 MiB.
 const MAX_REGISTRY_RESPONSE_CHUNKS: usize = 3 << 10;
 
@@ -443,8 +446,16 @@ impl BuiltBody {
             .filter_map(|(chunk, part)| chunk.get(part))
     }
 
-    /// Returns a body that consists of these ranges, and shares the memory of this one.
+    /// Returns a body that consists of these ranges. A large one shares the memory of this one.
     pub(super) fn rearranged<const N: usize>(&self, ranges: [Range<usize>; N]) -> BuiltBody {
+        if self.length() <= MAX_COPIED_BYTES {
+            let mut joined = Vec::with_capacity(self.length() as usize);
+            for range in ranges {
+                self.slices(range)
+                    .for_each(|slice| joined.extend_from_slice(slice));
+            }
+            return BuiltBody::from(vec![joined.into()]);
+        }
         let mut chunks = Vec::with_capacity(self.chunks.len() + N);
         let parts = ranges.into_iter().flat_map(|range| self.locate(range));
         chunks.extend(parts.map(|(chunk, part)| chunk.slice(part)));

@@ -1,7 +1,7 @@
 //! Lets a lookup begin at any of its connected nsqds, without building the response again.
 //!
 //! A consumer with fewer messages in flight than nsqds starts at the first nsqd of its lookup, and stays there while messages
-//! keep coming. nsqlookupd varies the order, so such consumers spread out. The response is therefore sent in five pieces:
+//! keep coming. nsqlookupd varies the order, so such consumers spread out. The response is therefore made of five pieces:
 //!
 //! ```text
 //! built: {"channels":[],"producers":[  A,B  ,  C,D  ,absent]}

@@ -342,3 +342,17 @@ async fn a_build_that_needs_memory_evicts_only_clients_that_have_stopped_reading
     let still_open = reading.peer.try_read(&mut [0]).unwrap_err();
     assert_eq!(still_open.kind(), io::ErrorKind::WouldBlock);
 }
+
+#[test]
+fn small_and_large_bodies_are_rearranged_alike() {
+    for length in [MAX_COPIED_BYTES as usize, MAX_COPIED_BYTES as usize + 1] {
+        let bytes: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+        let chunks = bytes.chunks(1000).map(Bytes::copy_from_slice);
+        let body = BuiltBody::from(chunks.collect::<Vec<_>>());
+        let rearranged = body.rearranged([0..10, 2500..length, 10..2500]);
+        let sent: Vec<&[u8]> = rearranged.slices(0..length).collect();
+        let expected = [&bytes[..10], &bytes[2500..], &bytes[10..2500]];
+        assert_eq!(rearranged.length(), length as u64);
+        assert!(sent.concat() == expected.concat(), "{length}");
+    }
+}
