@@ -14,8 +14,7 @@
 //! Requests that wait while a response is being built can therefore share the next response, however often the topic
 //! changes meanwhile.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::registry::db::Revision;
 use raftlookupd_raft::storage::registry::values::UnixMillis;

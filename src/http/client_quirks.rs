@@ -65,9 +65,10 @@ fn is_nsq_client(accept: Option<&HeaderValue>) -> bool {
 }
 
 fn accepts(accept: Option<&HeaderValue>, media_type: &str) -> bool {
+    let accept = accept.map(HeaderValue::as_bytes).unwrap_or_default();
     accept
-        .and_then(|accept| accept.to_str().ok())
-        .is_some_and(|accept| accept.contains(media_type))
+        .windows(media_type.len())
+        .any(|part| part == media_type.as_bytes())
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) struct QueryParams(String);
 
 impl QueryParams {
     pub(super) fn parse(query: &str) -> Result<QueryParams, HttpError> {
-        if query.contains(';') || !has_valid_escapes(query) {
+        if query.bytes().any(|byte| byte == b';') || !has_valid_escapes(query) {
             return Err(HttpError::InvalidRequest);
         }
         Ok(QueryParams(query.into()))
@@ -36,7 +36,9 @@ impl QueryParams {
     /// Parses the query of a request for this path.
     fn for_path(path: &str, query: &str) -> Result<QueryParams, HttpError> {
         let params = QueryParams::parse(query)?;
-        if !NSQLOOKUPD_PATHS.contains(&path) && str::from_utf8(&unescape(query, b' ')).is_err() {
+        if !NSQLOOKUPD_PATHS.contains(&path)
+            && str::from_utf8(&unescape(query.as_bytes(), b' ')).is_err()
+        {
             return Err(HttpError::InvalidRequest);
         }
         Ok(params)
@@ -87,12 +89,12 @@ impl QueryParams {
     }
 
     fn find(&self, name: &str) -> Option<Cow<'_, [u8]>> {
-        self.0
-            .split('&')
-            .filter(|pair| !pair.is_empty())
-            .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
-            .find(|(key, _)| *unescape(key, b' ') == *name.as_bytes())
-            .map(|(_, value)| unescape(value, b' '))
+        let mut pairs = self.0.as_bytes().split(|byte| *byte == b'&');
+        pairs.find_map(|pair| {
+            let mut parts = pair.splitn(2, |byte| *byte == b'=');
+            let is_match = *unescape(parts.next()?, b' ') == *name.as_bytes();
+            is_match.then(|| unescape(parts.next().unwrap_or_default(), b' '))
+        })
     }
 }
 
@@ -109,27 +111,30 @@ pub(super) fn unescape_path(path: &str) -> Result<Cow<'_, str>, HttpError> {
     if !has_valid_escapes(path) {
         return Err(HttpError::InvalidRequest);
     }
-    Ok(match unescape(path, b'+') {
+    Ok(match unescape(path.as_bytes(), b'+') {
         Cow::Borrowed(_) => Cow::Borrowed(path),
         Cow::Owned(bytes) => Cow::Owned(String::from_utf8_lossy(&bytes).into_owned()),
     })
 }
 
 fn has_valid_escapes(text: &str) -> bool {
-    text.split('%').skip(1).all(|after| {
-        let digits = after.as_bytes().get(..2);
-        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    })
+    text.as_bytes()
+        .split(|byte| *byte == b'%')
+        .skip(1)
+        .all(|after| {
+            let digits = after.get(..2);
+            digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+        })
 }
 
 /// Decodes a text with valid escapes, and replaces `+`, which is a space in a query.
-fn unescape(text: &str, plus: u8) -> Cow<'_, [u8]> {
-    if !text.contains(['%', '+']) {
-        return Cow::Borrowed(text.as_bytes());
+fn unescape(text: &[u8], plus: u8) -> Cow<'_, [u8]> {
+    if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
+        return Cow::Borrowed(text);
     }
     let digit = |byte: u8| char::from(byte).to_digit(16).unwrap_or_default() as u8;
     let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
+    let mut rest = text;
     loop {
         rest = match rest {
             [] => return Cow::Owned(bytes),

@@ -50,7 +50,8 @@ impl<S: Sync> FromRequestParts<S> for LongPoll {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
         // Most reads do not wait, and are not parsed for it.
-        let query = parts.uri.query().filter(|query| query.contains("wait="));
+        let may_wait = |query: &&str| query.as_bytes().windows(5).any(|part| part == b"wait=");
+        let query = parts.uri.query().filter(may_wait);
         match query.map(QueryParams::parse) {
             Some(Ok(params)) => LongPoll::from_params(&params),
             Some(Err(_)) | None => Ok(LongPoll::default()),

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use raftlookupd_raft::storage::histogram::{Histogram, LATENCY_BUCKETS_MICROS};
 
 use super::ScrapeInput;
@@ -30,7 +31,7 @@ pub(crate) enum ReadKind {
 #[derive(Debug, Default)]
 pub(crate) struct HttpMetrics {
     /// By path. Set when the router is built.
-    endpoints: OnceLock<BTreeMap<&'static str, EndpointMetrics>>,
+    endpoints: OnceLock<HashMap<&'static str, EndpointMetrics>>,
     linearizable: AtomicU64,
     stale: AtomicU64,
     degraded: AtomicU64,
@@ -145,12 +146,12 @@ impl HttpMetrics {
     }
 
     fn encode_requests(&self, encoder: &mut Encoder) {
-        let endpoints = || self.endpoints.get().into_iter().flatten();
+        let endpoints: BTreeMap<_, _> = self.endpoints.get().into_iter().flatten().collect();
         let mut requests = encoder.counter_family(
             "nsqlookup_http_requests_total",
             "HTTP requests by endpoint (other: unknown paths) and status code",
         );
-        for (path, endpoint) in endpoints() {
+        for (path, endpoint) in &endpoints {
             for (code, count) in &endpoint.status_counts.0 {
                 let (code, count) = (code.load(Ordering::Relaxed), count.load(Ordering::Relaxed));
                 if code > 0 {
@@ -162,7 +163,7 @@ impl HttpMetrics {
             "nsqlookup_http_request_duration_seconds",
             "Time from a request to the headers of its response, by endpoint",
         );
-        for (path, endpoint) in endpoints() {
+        for (path, endpoint) in &endpoints {
             let counts = endpoint.durations.snapshot();
             if counts.total() > 0 {
                 durations.duration_histogram(&[("path", path)], &counts);

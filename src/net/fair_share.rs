@@ -17,9 +17,11 @@
 //! connections of the connecting client: step 1 would close them, but the client can reconnect before they are marked as idle.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 /// The part of an IPv6 address that identifies a client: a host can use all addresses of its /64.
 const IPV6_PREFIX_MASK: u128 = !0 << 64;
@@ -361,7 +363,7 @@ pub(super) struct ClientUsage {
 impl<T> ConnectionsByClient<T> {
     pub(super) fn new() -> ConnectionsByClient<T> {
         ConnectionsByClient {
-            clients: HashMap::new(),
+            clients: HashMap::default(),
             ranking: BTreeSet::new(),
         }
     }
