@@ -117,7 +117,7 @@ fn a_secret_in_place_of_any_path_is_not_quoted() {
         let key = flag.replace('-', "_");
         let variable = format!("RAFTLOOKUPD_{}", key.to_uppercase());
         let with_others = files.check(&format!("--{flag}={secret}"));
-        assert_hidden(with_others.expect_stderr(1, "give a file's path"));
+        assert_hidden(with_others.expect_stderr(1, "takes a file's path"));
         let two_lines = format!("--{flag}={secret} {secret}");
         assert_hidden(run_command(&mut files.command(&two_lines)));
         assert_hidden(run_command(files.command("").env(&variable, &secret)));

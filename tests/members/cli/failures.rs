@@ -278,7 +278,7 @@ fn a_secret_in_place_of_a_commands_file_is_not_quoted() {
             run_command(command().arg(format!("--{name}-file={secret}"))),
             run_command(command().env(variable(name), &secret)),
         ] {
-            let output = output.expect_stderr(1, "give a file's path");
+            let output = output.expect_stderr(1, "takes a file's path");
             assert!(!output.stderr.contains("s3cret"), "{output:?}");
         }
     }

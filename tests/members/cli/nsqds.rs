@@ -71,7 +71,7 @@ fn an_nsqd_on_this_machine_is_not_taken_for_a_remote_one_that_announces_loopback
     scenario.info["hostname"] = json!("h2");
     scenario
         .update(&["--yes"], &[&[0]])
-        .expect_stderr(1, "another nsqd responds");
+        .expect_stderr(1, "has the host name h2, but has registered as h1");
     // A container with a published port looks remote too, but has the registered host name.
     scenario.info = nsqd_info();
     scenario.update(&["--yes"], &[&[0], &[0, 1]]).expect_code(0);
