@@ -153,6 +153,10 @@ impl NameQueue {
         self.withdrawn.push_front(rest);
     }
 
+    pub(in crate::nsqd::owner) fn has_unregistered(&self, name: &SharedRegistrationKey) -> bool {
+        self.unregistered.contains(name)
+    }
+
     /// Records that a withdrawn name is being compared, so that its next UNREGISTER is queued again.
     pub(in crate::nsqd::owner) fn on_compared(&mut self, name: &SharedRegistrationKey) {
         self.unregistered.remove(name);
