@@ -334,10 +334,7 @@ impl Member {
     /// Finds out whether another member has kept running. If none has, no member has seen nsqds stop meanwhile, so this one
     /// asks them. The registry is due to be served in `serve_in`.
     async fn check_inherited_nsqds(&self, node: &NodeHandle, serve_in: Duration) {
-        let has_any_kept_running = || {
-            let peers = node.peer_processes();
-            peers.has_any_kept_running(&peers.inherited)
-        };
+        let has_any_kept_running = || !node.peer_processes().kept_running.is_empty();
         let meet_peers = async {
             while !has_any_kept_running() && !node.is_caught_up() {
                 sleep(PEER_POLL_INTERVAL).await;

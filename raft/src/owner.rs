@@ -23,16 +23,11 @@ pub type StartTimes = BTreeSet<UnixMillis>;
 pub struct PeerProcesses {
     /// The processes that the data path knew when this one started.
     pub inherited: StartTimes,
+    /// Those of them that this process has verified again. Copies of data paths, single members and members that have all
+    /// restarted find none.
+    pub kept_running: StartTimes,
     /// When each process that this one has verified was started, on that process's own wall clock.
     pub started_at: BTreeMap<MemberId, UnixMillis>,
-}
-
-impl PeerProcesses {
-    /// Whether one of these earlier processes has been verified again. Copies of data paths, single members and members
-    /// that have all restarted find none.
-    pub fn has_any_kept_running(&self, earlier: &StartTimes) -> bool {
-        self.started_at.values().any(|at| earlier.contains(at))
-    }
 }
 
 /// The space left in a batch.

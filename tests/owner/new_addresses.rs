@@ -160,7 +160,10 @@ impl World {
         machine.process = Some(Process {
             member,
             started_at: now,
-            peers: PeerProcesses::default(),
+            peers: PeerProcesses {
+                inherited: machine.known_peers.values().copied().collect(),
+                ..PeerProcesses::default()
+            },
             works_at: now + lag * self.random.below(2),
             connects_at,
         });
@@ -220,7 +223,9 @@ impl World {
         let machine = self.machine(id);
         let process = machine.process.as_mut().unwrap();
         for (other, started_at) in others {
-            process.peers.started_at.insert(other, started_at);
+            let peers = &mut process.peers;
+            peers.kept_running.extend(peers.inherited.get(&started_at));
+            peers.started_at.insert(other, started_at);
             machine.known_peers.insert(other, started_at);
         }
         process.member.owner.observe_peers(process.peers.clone());

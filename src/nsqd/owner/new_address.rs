@@ -91,7 +91,7 @@ impl Owner {
         let Some(address) = &mut self.new_address else {
             return;
         };
-        if peers.has_any_kept_running(&address.former_peers) {
+        if !peers.kept_running.is_disjoint(&address.former_peers) {
             self.settle_new_address();
         } else {
             address.peers = peers;

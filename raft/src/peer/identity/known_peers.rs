@@ -63,6 +63,8 @@ pub(crate) struct KnownPeers {
     verified: BTreeMap<MemberId, u64>,
     /// The processes that were stored when this one started.
     inherited: StartTimes,
+    /// Those of them that have been verified again.
+    kept_running: StartTimes,
 }
 
 impl KnownPeers {
@@ -70,7 +72,7 @@ impl KnownPeers {
         KnownPeers {
             inherited: stored.0.values().map(|it| boot_time(it.boot_id)).collect(),
             stored,
-            verified: BTreeMap::new(),
+            ..KnownPeers::default()
         }
     }
 
@@ -78,6 +80,7 @@ impl KnownPeers {
         let verified = self.verified.iter();
         PeerProcesses {
             inherited: self.inherited.clone(),
+            kept_running: self.kept_running.clone(),
             started_at: verified.map(|(id, boot)| (*id, boot_time(*boot))).collect(),
         }
     }
@@ -148,6 +151,8 @@ impl KnownPeers {
     /// Marks a recorded process as verified. Its predecessor is no longer accepted.
     pub(crate) fn mark_verified(&mut self, id: MemberId, boot_id: u64) {
         self.verified.insert(id, boot_id);
+        self.kept_running
+            .extend(self.inherited.get(&boot_time(boot_id)));
     }
 
     /// Raises the watermark of a member's verified process. Returns whether the watermark has changed.
@@ -193,7 +198,7 @@ mod tests {
             peers.mark_verified(id, boot_id);
             let processes = peers.processes();
             assert_eq!(processes.started_at[&id], started_at);
-            processes.has_any_kept_running(&processes.inherited)
+            !processes.kept_running.is_empty()
         };
         let mut peers = KnownPeers::default();
         assert!(
@@ -202,6 +207,8 @@ mod tests {
         let mut later = KnownPeers::from_stored(peers.to_stored());
         assert_eq!(later.processes().started_at, BTreeMap::new());
         assert!(!meet(&mut later, 2, 200) && meet(&mut later, 3, 100));
+        // It is the next member of a rolling restart.
+        assert!(meet(&mut later, 3, 300));
     }
 
     #[test]
