@@ -328,7 +328,8 @@ impl ReadIndexSource {
 
     /// Whether this member and one other are a quorum.
     pub(crate) fn is_quorum_with(&self, other: MemberId) -> bool {
-        self.is_quorum_of(|id| id == self.view.own_id() || id == other)
+        let own_id = self.view.own_id();
+        self.is_quorum_of(|id| id == own_id || id == other)
     }
 }
 
