@@ -12,6 +12,10 @@ prints 'peer info'
 run '/topic/create'
 listing='{"channels":["billing"],"producers":[{'
 shows '4261/lookup' "$listing"
+# The members learn each other's V1 addresses within two seconds, which a reader needs too.
+knows_n1() { curl -sf "127.0.0.1:$1/cluster/members" | grep -F '"127.0.0.1:4160"'; }
+eventually knows_n1 4261
+eventually knows_n1 4361
 kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 unset -f kill
