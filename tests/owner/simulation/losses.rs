@@ -181,7 +181,9 @@ impl World {
         let mut unregisters = std::mem::take(&mut self.checker.losses.unregisters);
         unregisters.retain(|(topic, node_index, producer)| {
             let node = &self.nodes[*node_index];
-            !node.is_up || !node.member.is_idle() || self.is_held(*producer, *topic)
+            // A member also has nothing to do while the release waits for an entry that it has yet to apply.
+            let is_done = node.member.is_idle() && node.member.applied == self.log.len();
+            !node.is_up || !is_done || self.is_held(*producer, *topic)
         });
         self.checker.losses.unregisters = unregisters;
     }
