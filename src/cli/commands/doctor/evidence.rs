@@ -118,7 +118,7 @@ impl Evidence {
         self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 
-    /// Whether nothing that the command has seen would keep the other members from adopting this member's nsqd.
+    /// Whether the command has reason to expect that the other members would adopt this member's nsqd.
     pub(super) fn could_adopt(&self, nsqd: &SurveyedNsqd, member: &str) -> bool {
         let repairs_fail = self
             .reports()
@@ -130,17 +130,15 @@ impl Evidence {
             report.repairs.is_some()
                 && (report.name != member || !self.unreached_members().is_empty())
         });
-        // A list with only a load balancer or a tunnel is never changed. Loopback leads to the member only on its machine.
-        let is_beside_member = self.reports().filter(|it| it.name == member).any(|report| {
-            let hosts = [&*nsqd.producer.hostname, &nsqd.producer.broadcast_address];
-            split_host_port(&report.http_address).is_ok_and(|(host, _)| hosts.contains(&host))
-        });
-        let may_name_member = nsqd.lookupds.iter().any(|entry| {
-            entry.member.is_some() || is_beside_member && is_loopback_address(&entry.address)
-        });
+        // A list with only a load balancer or a tunnel is never changed.
+        let may_name_member = nsqd.lookupds.iter().any(|entry| entry.member.is_some());
+        // A member that reaches the nsqd over loopback proves nothing about the way from other machines.
+        let is_reachable = nsqd.remote_members.contains(member)
+            || self.reports().all(MemberReport::announces_loopback);
         others_repair
             && !repairs_fail
             && may_name_member
+            && is_reachable
             && nsqd.probe == Some(ProbeResult::Identified)
     }
 

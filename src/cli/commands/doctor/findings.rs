@@ -334,13 +334,15 @@ mod tests {
                 .is_error
         };
         assert!(!is_error(|_| {}));
-        fn dial_loopback(evidence: &mut Evidence, hostname: &str) {
-            evidence.nsqds[0].producer.hostname = hostname.into();
-            evidence.nsqds[0].lookupds[0].member = None;
-            evidence.nsqds[0].lookupds[0].address = "127.0.0.1:4160".into();
-        }
-        assert!(!is_error(|evidence| dial_loopback(evidence, "a")));
-        assert!(is_error(|evidence| dial_loopback(evidence, "with-tunnel")));
+        assert!(is_error(|evidence| evidence.nsqds[0]
+            .remote_members
+            .clear()));
+        // Everything runs on one machine.
+        assert!(!is_error(|evidence| {
+            evidence.nsqds[0].remote_members.clear();
+            report_of(evidence, 0).http_address = "localhost:4161".into();
+            report_of(evidence, 1).http_address = "localhost:4261".into();
+        }));
         assert!(is_error(|evidence| report_of(evidence, 1).repairs = None));
         assert!(is_error(
             |evidence| evidence.nsqds[0].lookupds[0].member = None

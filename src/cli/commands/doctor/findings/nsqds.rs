@@ -181,7 +181,7 @@ fn report_one_member(nsqd: &SurveyedNsqd, member: &str, evidence: &Evidence) -> 
         )
     } else {
         format!(
-            "If this member fails, the nsqd cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
+            "If this member fails, and no other can adopt the nsqd, it cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
              balancer, make its name the --broadcast-address of every member instead."
         )
     };
