@@ -13,7 +13,7 @@
 //! | gets members in any other way, or connects to several at once | forgets it, because it has found them by itself |
 //! | leaves the registry before an adoption | forgets it |
 //! | loses its adopter | treats it as stranded again. After 100 s without a sign that it runs, it no longer reports it. |
-//! | has an own member that is back | forgets it once no adopter has had it for 10 s |
+//! | has an own member that is back | forgets it once no adopter has had it for 30 s |
 //! | has only own members that were removed | forgets it, because their addresses may go to another installation |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,8 +36,9 @@ const MAX_OBSERVATION_DELAY: Duration = Duration::from_secs(5);
 /// A member that returns with the quorum needs a moment to be recorded as present.
 const QUORUM_RETURN_DELAY: Duration = Duration::from_secs(10);
 
-/// A member that has just died still counts as present for some seconds.
-const FORGET_DELAY: Duration = Duration::from_secs(10);
+/// Until a restarted nsqd's first PING, its close at the adopter may count, so the death of its own member would remove it
+/// from the registry. That member also counts as present for some more seconds.
+const FORGET_DELAY: Duration = Duration::from_secs(30);
 
 /// An nsqd connects to all its lookupds within this time.
 const MAX_GREETING_MS: UnixMillis = 10_000;

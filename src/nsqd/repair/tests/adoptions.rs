@@ -217,7 +217,7 @@ async fn every_member_names_an_adopted_nsqd_until_its_own_member_is_back() {
     assert_eq!(reports(&world), [(0, 0); 2]);
     assert_eq!(world.repair(1).adopted_from()[&producer_id(nsqd)], [1]);
     restart_nsqd(&world, nsqd, &[v1_address(0)]);
-    world.run_for(12_000).await;
+    world.run_for(32_000).await;
     assert!(world.repair(1).adopted_from().is_empty());
 }
 
