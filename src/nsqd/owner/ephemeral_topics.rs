@@ -39,23 +39,9 @@ impl LackedTopics {
         }
     }
 
-    /// Returns whether the nsqd had lacked the topic.
-    pub(super) fn remove(&mut self, id: &Arc<ProducerId>, name: &SharedRegistrationKey) -> bool {
-        ephemeral_topic(name).is_some_and(|topic| self.topics.remove(&(id.clone(), topic.clone())))
-    }
-
-    /// Checks some of the entries.
-    pub(super) fn forget_unclaimed(&mut self, db: &RegistrationDb) {
-        let from = self.cursor.take().map_or(Unbounded, Excluded);
-        let page = self
-            .topics
-            .range((from, Unbounded))
-            .take(MAX_CHECKS_PER_TICK);
-        for entry in Vec::from_iter(page.cloned()) {
-            if !db.has_any_claim(&entry.0, &entry.1) {
-                self.topics.remove(&entry);
-            }
-            self.cursor = Some(entry);
+    pub(super) fn remove(&mut self, id: &Arc<ProducerId>, name: &SharedRegistrationKey) {
+        if let Some(topic) = ephemeral_topic(name) {
+            self.topics.remove(&(id.clone(), topic.clone()));
         }
     }
 }
@@ -65,6 +51,28 @@ fn ephemeral_topic((topic, channel): &SharedRegistrationKey) -> Option<&Arc<str>
 }
 
 impl Owner {
+    /// Checks some of the lacked topics, and forgets those whose end is past.
+    pub(super) fn forget_lacked_topics(&mut self, db: &RegistrationDb) {
+        let lacked = &mut self.lacked_topics;
+        let from = lacked.cursor.take().map_or(Unbounded, Excluded);
+        let page = lacked
+            .topics
+            .range((from, Unbounded))
+            .take(MAX_CHECKS_PER_TICK);
+        for entry in Vec::from_iter(page.cloned()) {
+            let (id, topic) = &entry;
+            // A late release ends the topic once more, although another member has created its channels again.
+            let is_undecided = self
+                .producers
+                .get(id)
+                .is_some_and(|producer| producer.undecided.releases_topic(topic));
+            if !is_undecided && !db.has_any_claim(id, topic) {
+                lacked.topics.remove(&entry);
+            }
+            lacked.cursor = Some(entry);
+        }
+    }
+
     /// Handles the applied end of an ephemeral topic.
     pub(super) fn on_channels_lost(
         &mut self,
@@ -72,8 +80,8 @@ impl Owner {
         channels: Vec<Arc<str>>,
         released_by: Option<ProducerId>,
     ) {
-        let name = (topic.clone(), None);
-        if released_by.is_none_or(|id| self.lacked_topics.remove(&Arc::new(id), &name)) {
+        let lacked = &self.lacked_topics.topics;
+        if released_by.is_none_or(|id| lacked.contains(&(Arc::new(id), topic.clone()))) {
             self.keep_lost_names(channels.into_iter().map(|it| (topic.clone(), Some(it))));
         }
     }
