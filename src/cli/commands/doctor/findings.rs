@@ -318,7 +318,7 @@ mod tests {
         let is_error = |change: fn(&mut Evidence)| {
             let mut evidence = healthy_evidence();
             (0..2).for_each(|index| {
-                report_of(&mut evidence, index).repairs = Some(Default::default())
+                report_of(&mut evidence, index).repairs = Some(Default::default());
             });
             evidence.nsqds[0].members.remove("b");
             evidence.nsqds[0].lookupds = vec![LookupdEntry {
