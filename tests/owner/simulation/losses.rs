@@ -79,7 +79,7 @@ impl World {
     /// Records what an entry is about to justify. Returns the names that it may remove for good.
     pub fn expect_losses(&mut self, entry: &Proposal) -> Vec<Name> {
         let losses = &mut self.checker.losses;
-        let mut justified = Vec::new();
+        let (mut justified, mut requested) = (Vec::new(), Vec::new());
         let batches = entry.batches.iter().filter(|batch| self.log.is_new(batch));
         let events = batches.flat_map(|batch| {
             let keeper = Some((batch.member, batch.incarnation));
@@ -89,6 +89,7 @@ impl World {
         for (keeper, requester, event) in
             events.chain(leader_events.map(|event| (None, Requester::Member, event)))
         {
+            requested.extend(used_name(event).filter(|_| requester == Requester::Client));
             if let (
                 Event::Release {
                     producer,
@@ -124,6 +125,10 @@ impl World {
                 losses.is_requested[name.0] = !name.is_ephemeral();
             }
         }
+        // A request that was in flight when a deletion began may take effect after it.
+        requested
+            .into_iter()
+            .for_each(|name| self.record_creation(name));
         justified
     }
 
