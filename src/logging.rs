@@ -250,7 +250,7 @@ impl LogSettings {
 }
 
 /// How long lines are collected after a write. The delay is too short for a reader to notice.
-const BATCH_DELAY: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// `PIPE_BUF`: Linux does not interleave pipe writes of up to this size with those of other processes.
 const MAX_WRITE_BYTES: usize = 4096;
