@@ -89,7 +89,10 @@ impl World {
         for (keeper, requester, event) in
             events.chain(leader_events.map(|event| (None, Requester::Member, event)))
         {
-            requested.extend(used_name(event).filter(|_| requester == Requester::Client));
+            // A pin creates nothing.
+            if requester == Requester::Client && !matches!(event, Event::Pin { .. }) {
+                requested.extend(used_name(event));
+            }
             if let (
                 Event::Release {
                     producer,
