@@ -249,7 +249,8 @@ impl LogSettings {
     }
 }
 
-/// How long lines are collected after a write. The delay is too short for a reader to notice.
+/// How long lines are collected after a write. The delay is too short for a reader to notice, but an exit that
+/// skips [`LogGuard`] loses these lines.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// `PIPE_BUF`: Linux does not interleave pipe writes of up to this size with those of other processes.
