@@ -8,9 +8,6 @@ use std::borrow::Cow;
 /// The maximum length of an escaped character: `\u{e007f}`.
 pub(crate) const MAX_ESCAPE_LEN: usize = 9;
 
-/// The width of a vector register that every 64-bit processor has.
-const BLOCK_BYTES: usize = 16;
-
 /// Whether a character is a control character, breaks the line, reorders the text around it, or is invisible.
 pub(crate) fn needs_escape(c: char) -> bool {
     c.is_control()
@@ -31,16 +28,10 @@ pub(crate) fn needs_escape(c: char) -> bool {
 /// Replaces the characters that [need it](needs_escape) by escapes such as `\n` and `\u{202e}`. Escaping a text
 /// twice does not change it further.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    // Every line of the log passes here, so printable ASCII is skipped in blocks, which the compiler checks at once.
-    let (blocks, _) = text.as_bytes().as_chunks::<BLOCK_BYTES>();
-    let is_plain = |block: &&[u8; BLOCK_BYTES]| {
-        let is_printable = |byte: &u8| matches!(byte, b' '..=b'~');
-        block
-            .iter()
-            .fold(true, |all, byte| all & is_printable(byte))
-    };
-    let plain_bytes = blocks.iter().take_while(is_plain).count() * BLOCK_BYTES;
-    if !text[plain_bytes..].contains(needs_escape) {
+    // Printable ASCII is skipped without decoding it, because every line of the log passes here.
+    let is_unusual = |byte: u8| !matches!(byte, b' '..=b'~');
+    let rest = text.bytes().position(is_unusual).map(|at| &text[at..]);
+    if !rest.is_some_and(|rest| rest.contains(needs_escape)) {
         return text.into();
     }
     let mut escaped = String::with_capacity(text.len() + MAX_ESCAPE_LEN);
@@ -72,8 +63,8 @@ mod tests {
                 r"a\u{2028}b\u{200b}\u{e0041}",
             ),
         ] {
-            // The text lands at every position of a block.
-            for padding in (0..=2 * BLOCK_BYTES).map(|length| "x".repeat(length)) {
+            // Printable ASCII around the text is skipped, and stays as it is.
+            for padding in (0..=32).map(|length| "x".repeat(length)) {
                 let [text, expected] = [text, expected].map(|it| [&padding, it, &padding].concat());
                 assert_eq!(escape(&text), expected);
                 assert_eq!(escape(&expected), expected);
