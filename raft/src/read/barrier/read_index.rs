@@ -155,20 +155,19 @@ impl ReadIndexClient {
         leader: LeaderId,
         wants_lease: bool,
     ) -> Option<(u64, bool)> {
-        let (id, node) = (leader.node_id, self.source.view.node(leader.node_id)?);
+        let (id, stored) = (leader.node_id, self.source.view.shared_membership());
+        let node = stored.membership().get_node(&id)?;
         let (requested_at, rpc_timeout) = (Instant::now(), self.source.view.rpc_timeout());
         let (peers, timeout) = (&self.peers, self.response_timeout());
         let log_error =
             |error: &CallError| tracing::debug!(leader = node.name, %error, "no read index");
         let (read_index, is_lease_granted) = if wants_lease {
-            let response = peers
-                .call(id, &node, LeaseRequest { leader }, timeout)
-                .await;
+            let response = peers.call(id, node, LeaseRequest { leader }, timeout).await;
             let lease = response.inspect_err(log_error).ok()??;
             (lease.read_index, lease.is_lease_granted)
         } else {
             let response = peers
-                .call(id, &node, ReadIndexRequest { leader }, timeout)
+                .call(id, node, ReadIndexRequest { leader }, timeout)
                 .await;
             (response.inspect_err(log_error).ok()??, false)
         };
@@ -246,13 +245,14 @@ impl ReadIndexClient {
         let (peers, timeout) = (&self.peers, self.response_timeout());
         let ask = |&id: &MemberId| -> ConfirmationFuture<'a> {
             Box::pin(async move {
-                let node = self.source.view.node(id)?;
+                let stored = self.source.view.shared_membership();
+                let node = stored.membership().get_node(&id)?;
                 let follows = if wants_lease {
                     let request = HoldVoteRequest { leader };
-                    peers.call(id, &node, request, timeout).await
+                    peers.call(id, node, request, timeout).await
                 } else {
                     let request = ConfirmLeaderRequest { leader };
-                    peers.call(id, &node, request, timeout).await
+                    peers.call(id, node, request, timeout).await
                 };
                 matches!(follows, Ok(true)).then_some(id)
             })
