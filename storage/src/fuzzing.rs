@@ -312,7 +312,7 @@ mod tests {
             },
             Event::Expire {
                 producer: producer(),
-                ended: 5,
+                ended: 5.into(),
             },
             release_expired,
             Event::Sweep,
@@ -323,12 +323,12 @@ mod tests {
             Event::DeleteTopic { topic: "u".into() },
             Event::Vacate {
                 producer: producer(),
-                at: 6,
+                at: 6.into(),
             },
         ];
         let detach = Event::Detach {
             producer: producer(),
-            at: 7,
+            at: 7.into(),
         };
         vec![
             Proposal {

@@ -864,7 +864,7 @@ fn searches_in_steps_find_everything_once() {
     let db = &fixture.db;
     assert_eq!(
         search_in_steps(|cursor| db.expirable_producers(cursor, 1)),
-        hosts.map(|host| (producer(host), fixture.now))
+        hosts.map(|host| (producer(host), fixture.now.into()))
     );
     assert_eq!(
         search_in_steps(|cursor| db.producers_without_session(2, 2, u64::MAX, cursor, 1)),

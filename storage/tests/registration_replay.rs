@@ -140,7 +140,7 @@ fn record_restarts(recorder: &mut Fixture) {
         recorder.away(3, ended + later);
         recorder.apply_leader_event(Event::Expire {
             producer: producer(host),
-            ended,
+            ended: ended.into(),
         });
         recorder.restart(3);
     }

@@ -148,7 +148,10 @@ fn only_the_leader_expires_nsqds_and_it_waits_for_no_timer() {
                 let mut ends = first_batch(
                     1,
                     nsqds
-                        .map(|producer| Event::Detach { producer, at })
+                        .map(|producer| Event::Detach {
+                            producer,
+                            at: at.into(),
+                        })
                         .collect(),
                 );
                 ends.sequence = 2;

@@ -161,7 +161,10 @@ fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
             topic,
             channel,
         },
-        12 => Event::Detach { producer, at },
+        12 => Event::Detach {
+            producer,
+            at: at.into(),
+        },
         13 => Event::SetActive {
             producer,
             active: rng.random_bool(0.5),
@@ -171,7 +174,10 @@ fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
             topic,
             channel: name,
         },
-        16 => Event::Vacate { producer, at },
+        16 => Event::Vacate {
+            producer,
+            at: at.into(),
+        },
         _ => Event::Tombstone {
             topic,
             node: format!("{}:4151", producer.broadcast_address),
@@ -341,7 +347,7 @@ fn only_the_page_of_a_changed_producer_is_written_again() {
     // The first producer is absent, and comes last.
     let vacate = Event::Vacate {
         producer: producer(0),
-        at: 0,
+        at: 2.into(),
     };
     registry.apply(1, vec![vacate]);
     // In upper case, the copied pages can be told from those that are written again.

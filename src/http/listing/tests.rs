@@ -55,7 +55,7 @@ impl ChangingSource {
             if rng.random_bool(0.4) {
                 events.push(Event::Detach {
                     producer,
-                    at: sequence,
+                    at: sequence.into(),
                 });
                 continue;
             }
@@ -536,7 +536,7 @@ fn site_with_hostile_names(
         }
         events.push(Event::Vacate {
             producer: id,
-            at: 2,
+            at: 2.into(),
         });
     }
     apply(&mut db, 1, 1, events);

@@ -192,7 +192,10 @@ impl Owner {
             }
             let (producer, first) = (nsqd.id, events.len());
             if db.recorded_attachment(local.member, &producer).is_some() {
-                events.push(Event::Vacate { producer, at });
+                events.push(Event::Vacate {
+                    producer,
+                    at: at.into(),
+                });
             } else if !self.batches.was_removals_only() {
                 events.push(Event::Attach {
                     producer: producer.clone(),
@@ -200,7 +203,10 @@ impl Owner {
                     info: nsqd.info,
                     at,
                 });
-                events.push(Event::Detach { producer, at });
+                events.push(Event::Detach {
+                    producer,
+                    at: at.into(),
+                });
             }
             room = room.saturating_sub(events.iter().skip(first).map(event_size).sum());
         }

@@ -244,7 +244,7 @@ impl LegacyRegistry {
             },
             LegacyEvent::Detach(session) => Event::Detach {
                 producer: self.sessions.remove(&(member, session))?,
-                at: self.latest_event_time,
+                at: self.latest_event_time.into(),
             },
             LegacyEvent::SetActive(session, active) => Event::SetActive {
                 producer: producer(session)?,

@@ -212,11 +212,13 @@ pub(crate) fn release(host: &str, (topic, channel): Name) -> Event {
 
 pub(crate) fn detach(host: &str, at: UnixMillis) -> Event {
     let producer = producer(host);
+    let at = at.into();
     Event::Detach { producer, at }
 }
 
 pub(crate) fn vacate(host: &str, at: UnixMillis) -> Event {
     let producer = producer(host);
+    let at = at.into();
     Event::Vacate { producer, at }
 }
 

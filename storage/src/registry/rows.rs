@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{decode, encode};
 use crate::error::{Error, Result};
+use crate::registry::close::Close;
 use crate::registry::event::Refusal;
 use crate::registry::history::HistoryEntry;
 pub use crate::registry::values::{AttachmentNumber, ProducerNumber};
@@ -88,8 +89,8 @@ pub struct IncarnationStart {
 pub struct ProducerRow {
     /// The address that consumers dial.
     pub id: ProducerId,
-    /// When its last session at a present member ended, if it has not attached anywhere since.
-    pub ended: Option<UnixMillis>,
+    /// The end of its last session at a present member, if it has not attached anywhere since.
+    pub ended: Option<Close>,
 }
 
 /// An attachment: this member has at least one session of this producer.

@@ -10,6 +10,7 @@ use crate::backup::{BackupOrigin, encode_header};
 use crate::encoding::{decode, encode};
 use crate::wal::StoredVote;
 use crate::wal::hard_state::HardStateFile;
+use crate::registry::close::Close;
 use crate::registry::db::RegistrationDb;
 use crate::registry::event::{BatchResult, Event, MemberBatch, Proposal, Refusal};
 use crate::registry::history::{Action, Cause, HistoryEntry, ActionKind};
@@ -54,7 +55,7 @@ fn events() {
         line(Event::Attach { producer: nsqd(), remote_address: "1:2".into(), info: info(), at: 1000 }, b"\x02\x00\x02h1\xfbl \x031:2\x04host\xfbn \x051.3.0\x01z\x01r\xfb\xe8\x03"),
         line(Event::Claim { producer: nsqd(), topic: t(), channel: Some(c()) }, b"\x02\x01\x02h1\xfbl \x01t\x01\x01c"),
         line(Event::Release { producer: nsqd(), topic: t(), channel: None }, b"\x02\x02\x02h1\xfbl \x01t\x00"),
-        line(Event::Detach { producer: nsqd(), at: 1000 }, b"\x02\x03\x02h1\xfbl \xfb\xe8\x03"),
+        line(Event::Detach { producer: nsqd(), at: Close::At(1000) }, b"\x02\x03\x02h1\xfbl \xfb\xe8\x03"),
         line(Event::SetActive { producer: nsqd(), active: true }, b"\x02\x04\x02h1\xfbl \x01"),
         line(Event::CreateTopic { topic: t() }, b"\x02\x05\x01t"),
         line(Event::DeleteTopic { topic: t() }, b"\x02\x06\x01t"),
@@ -62,7 +63,7 @@ fn events() {
         line(Event::DeleteChannel { topic: t(), channel: c() }, b"\x02\x08\x01t\x01c"),
         line(Event::Tombstone { topic: t(), node: "h1:4151".into(), at: 1000 }, b"\x02\t\x01t\x07h1:4151\xfb\xe8\x03"),
         line(Event::Away { member: 2, last_heard: 900, at: 1000 }, b"\x02\n\x02\xfb\x84\x03\xfb\xe8\x03"),
-        line(Event::Expire { producer: nsqd(), ended: 1000 }, b"\x02\x0b\x02h1\xfbl \xfb\xe8\x03"),
+        line(Event::Expire { producer: nsqd(), ended: Close::At(1000) }, b"\x02\x0b\x02h1\xfbl \xfb\xe8\x03"),
         line(Event::ExpireName { producer: nsqd(), topic: t(), channel: Some(c()), released: 1000 }, b"\x02\x0c\x02h1\xfbl \x01t\x01\x01c\xfb\xe8\x03"),
         line(Event::RemoveMember { member: 2 }, b"\x02\r\x02"),
         line(Event::Sweep, b"\x02\x0e"),
@@ -70,10 +71,22 @@ fn events() {
         line(Event::ClockTick { at: 1000, max_elapsed_ms: 5, retention_ms: 7 }, b"\x02\x10\xfb\xe8\x03\x05\x07"),
         line(Event::UpdateIdle { names: vec![(t(), Some(c()))] }, b"\x02\x11\x01\x01t\x01\x01c"),
         line(Event::Pin { topic: t(), channel: None, pinned: true }, b"\x02\x12\x01t\x00\x01"),
-        line(Event::Vacate { producer: nsqd(), at: 1000 }, b"\x02\x13\x02h1\xfbl \xfb\xe8\x03"),
+        line(Event::Vacate { producer: nsqd(), at: Close::At(1000) }, b"\x02\x13\x02h1\xfbl \xfb\xe8\x03"),
         line(Event::AdminAction { change: "add b".into() }, b"\x02\x14\x05add b"),
         line(Event::Declare { set: "s".into(), topic: t(), channel: Some(c()), declared: true }, b"\x02\x15\x01s\x01t\x01\x01c\x01"),
     ]);
+}
+
+#[test]
+fn closes() {
+    let detach = |at| Event::Detach { producer: nsqd(), at };
+    check(&[
+        line(detach(Close::Withdrawn), b"\x02\x03\x02h1\xfbl \x00"),
+        line(detach(Close::Adopted), b"\x02\x03\x02h1\xfbl \x01"),
+        line(detach(Close::At(2)), b"\x02\x03\x02h1\xfbl \x02"),
+    ]);
+    // The previous release keeps the greater number.
+    assert!([0, 1, 2].map(Close::from).is_sorted());
 }
 
 #[test]
@@ -182,7 +195,7 @@ fn rows() {
     check([
         row(Row::Member(1, member), b"m\x00\x00\x00\x00\x00\x00\x00\x01", b"\x02\x02\x03\x01\x01\x01\x01\xfb\xe8\x03\xfb\x84\x03\x01"),
         row(Row::IncarnationStart(1, 2, IncarnationStart { at: 1000, last_heard: 900 }), b"s\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x02", b"\x02\xfb\xe8\x03\xfb\x84\x03"),
-        row(Row::Producer(1, ProducerRow { id: nsqd(), ended: Some(1000) }), b"p\x00\x00\x00\x01", b"\x02\x02h1\xfbl \x01\xfb\xe8\x03"),
+        row(Row::Producer(1, ProducerRow { id: nsqd(), ended: Some(Close::At(1000)) }), b"p\x00\x00\x00\x01", b"\x02\x02h1\xfbl \x01\xfb\xe8\x03"),
         row(Row::Attachment(1, attachment), b"a\x00\x00\x00\x01", b"\x02\x01\x02\x03\x031:2\x04host\xfbn \x051.3.0\x01z\x01r\x01\xfb\xe8\x03\x00"),
         row(Row::Vacant(1, 1000), b"e\x00\x00\x00\x01", b"\x00\x00\x00\x00\x00\x00\x03\xe8"),
         row(Row::DeletedChannel(t(), c(), DeletedChannelRow { at: 1000, members: vec![1, 2] }), b"dt\x00c\x00", b"\x02\xfb\xe8\x03\x02\x01\x02"),

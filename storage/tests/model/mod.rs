@@ -208,7 +208,7 @@ impl Model {
                 }
                 Some(leader_proposal(vec![Event::Expire {
                     producer: producer(host),
-                    ended,
+                    ended: ended.into(),
                 }]))
             }
             Step::ExpireName(host, name) => {

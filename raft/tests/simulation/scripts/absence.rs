@@ -48,7 +48,13 @@ impl World {
 
     fn disconnect_nsqd(&mut self, host: HostId, name: &str) {
         let (producer, at) = (nsqd(name), self.inspect(host, NodeHandle::now).unwrap());
-        self.commit(host, &Event::Detach { producer, at });
+        self.commit(
+            host,
+            &Event::Detach {
+                producer,
+                at: at.into(),
+            },
+        );
     }
 
     /// Commits an entry ten times a second for this many seconds.
@@ -312,7 +318,13 @@ fn an_nsqd_that_stopped_during_an_outage_is_unlisted_when_it_ends() {
                 world.repair(host);
             }
             let producer = nsqd("stops");
-            world.commit(witness, &Event::Vacate { producer, at });
+            world.commit(
+                witness,
+                &Event::Vacate {
+                    producer,
+                    at: at.into(),
+                },
+            );
             world.run_for(5 * SECOND);
             assert_eq!(world.listed_nsqds(witness), ["left-one"]);
             world.repair(leader);
@@ -385,7 +397,10 @@ fn require_unlisting_after_brief_leadership(
             world.repair(leader);
 
             let producer = nsqd("stops");
-            let end = Event::Vacate { producer, at };
+            let end = Event::Vacate {
+                producer,
+                at: at.into(),
+            };
             world.commit(witness, &end);
             if has_seen_stop {
                 world.commit(returning, &end);

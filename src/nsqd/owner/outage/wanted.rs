@@ -24,6 +24,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, is_ephemeral};
 
@@ -180,7 +181,7 @@ impl Owner {
         has_quorum: bool,
     ) -> bool {
         // Only a member that can commit keeps an nsqd listed after a close, and without a quorum this member knows of none.
-        let needs_session = !has_quorum && db.last_disconnect(id).is_some()
+        let needs_session = !has_quorum && db.last_disconnect(id).is_some_and(Close::counts)
             || self.may_be_copy()
             || self.inherited.is_emptied(id, db);
         if needs_session && self.wanted(id, db).is_none() {

@@ -22,6 +22,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 
 use super::session_end::SessionEnd;
@@ -39,7 +40,7 @@ pub(in crate::nsqd::owner) struct Lifecycle {
     session_end: SessionEnd,
     kept_claims: KeptClaims,
     /// The disconnect from another member that the registry showed at the last PING. An `Attach` erases it.
-    refuted_disconnect: Option<UnixMillis>,
+    refuted_disconnect: Option<Close>,
     /// The comparison with the topics of absent attachments, if one is due since the last PING.
     absent_scan: Option<AbsentScan>,
 }
@@ -101,7 +102,7 @@ impl Lifecycle {
     pub(in crate::nsqd::owner) fn on_ping(
         &mut self,
         at: UnixMillis,
-        refuted_disconnect: Option<UnixMillis>,
+        refuted_disconnect: Option<Close>,
     ) -> bool {
         // A scan that is in progress continues, or frequent PINGs would keep it at its first page.
         self.absent_scan = Some(AbsentScan {
@@ -177,7 +178,7 @@ impl Lifecycle {
         self.absent_scan = scan.map(|scan| AbsentScan { cursor, ..scan });
     }
 
-    pub(in crate::nsqd::owner) fn take_refuted_disconnect(&mut self) -> Option<UnixMillis> {
+    pub(in crate::nsqd::owner) fn take_refuted_disconnect(&mut self) -> Option<Close> {
         self.refuted_disconnect.take()
     }
 

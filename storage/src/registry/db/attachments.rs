@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::registry::close::Close;
 use crate::registry::db::change_set::ChangeSet;
 use crate::registry::db::{Attachment, Producer, RegistrationDb, expect_entry, expect_entry_mut};
 use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber, ProducerRow, Row};
-use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis};
+use crate::registry::values::{HttpOrigin, MemberId, ProducerId};
 
 impl RegistrationDb {
     /// Whether ended attachments or released topics still have claims for sweeps to remove.
@@ -98,7 +99,7 @@ impl RegistrationDb {
         &mut self,
         member: MemberId,
         producer: &ProducerId,
-        at: UnixMillis,
+        at: Close,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let Some(number) = self.attachment_of(member, producer) else {
@@ -117,7 +118,7 @@ impl RegistrationDb {
     pub(super) fn record_session_end(
         &mut self,
         producer: ProducerNumber,
-        at: UnixMillis,
+        at: Close,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let known = expect_entry(&self.producers, &producer, "producer")?;
@@ -230,7 +231,7 @@ impl RegistrationDb {
     pub(super) fn set_ended(
         &mut self,
         number: ProducerNumber,
-        ended: Option<UnixMillis>,
+        ended: Option<Close>,
         change_set: &mut ChangeSet,
     ) -> Result<()> {
         let producer = expect_entry_mut(&mut self.producers, &number, "producer")?;

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use crate::registry::close::Close;
 use crate::registry::db::retention::RetentionStatus;
 use crate::registry::db::topic::Topic;
 use crate::registry::db::{HiddenReason, Producer, QueryContext, RegistrationDb};
@@ -244,7 +245,7 @@ impl RegistrationDb {
             listed: tombstone_remaining_ms.is_none() && listing.next().is_some(),
             http_port: self.view(producer).map(|view| view.info.http_port),
             tombstone_remaining_ms,
-            ended: producer.row.ended,
+            ended: producer.row.ended.and_then(Close::time),
             // A registered producer has not lost the topic.
             loss: None,
             attachments,
@@ -259,12 +260,13 @@ impl RegistrationDb {
     ) -> Option<ExplainedAttachment> {
         let row = &self.attachments.get(&number)?.row;
         let member = &self.members.get(&row.member)?.row;
+        let vacant_since = self.vacant_since.get(&number);
         Some(ExplainedAttachment {
             member: row.member,
             since: row.at,
             remote_address: row.remote_address.clone(),
             inherited: row.incarnation != member.incarnation,
-            vacant_since: self.vacant_since.get(&number).copied(),
+            vacant_since: vacant_since.and_then(|at| Close::from(*at).time()),
             away_since: member.away.map(|away| away.since),
             hidden: if topic.is_claimed_by(number, None) {
                 self.hidden_reason(row, context)

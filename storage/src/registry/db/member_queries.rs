@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::{OwnedProducer, RegistrationDb};
+use crate::registry::close::Close;
 use crate::registry::event::NO_CONNECTION;
 use crate::registry::rows::AttachmentNumber;
 use crate::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral};
@@ -175,7 +176,7 @@ impl RegistrationDb {
             .filter(|attachment| attachment.row.active)
             .filter_map(|attachment| self.producers.get(&attachment.row.producer))
             // So may one that another member has seen disconnect, if this attachment's member has only just begun to hang.
-            .filter(|producer| producer.row.ended.is_none())
+            .filter(|producer| !producer.row.ended.is_some_and(Close::counts))
             .map(|producer| &producer.row.id)
     }
 
@@ -304,7 +305,8 @@ impl RegistrationDb {
                 .and_then(|known| self.producers.get(&known.row.producer));
             found.extend(producer.and_then(|producer| {
                 let mut attachments = producer.attachments.values();
-                let is_over = producer.row.ended.is_none_or(|ended| ended <= ended_until);
+                let ended_at = producer.row.ended.and_then(Close::time);
+                let is_over = ended_at.is_none_or(|at| at <= ended_until);
                 let is_present = attachments.any(|number| self.is_present(*number));
                 (is_over && !is_present).then(|| producer.row.id.clone())
             }));
