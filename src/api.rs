@@ -168,11 +168,12 @@ pub struct RegisteredNsqd<S: Default = String> {
     pub members: Vec<S>,
     /// The names of the members that still have a record of the nsqd, but are away or have lost the connection.
     pub absent_members: Vec<S>,
-    /// If the responding member has seen the nsqd being adopted: the names of the members that it had before. Its next
-    /// restart leaves it with only those.
+    /// If the nsqd got its newest member 40 seconds or more after all its others had become away, as by an adoption: the
+    /// names of those others.
     #[serde(default)]
     pub adopted_from: Vec<S>,
-    /// Whether lookups omit the nsqd, because it sends no PINGs or its members have been away for too long.
+    /// Whether lookups omit the nsqd, because it sends no PINGs, its members have been away for too long, or it has
+    /// left the member that had adopted it.
     pub hidden: bool,
     /// The source address and port of each connection from the nsqd to the responding member. More than one entry can
     /// mean that two nsqds announce the same address.
@@ -756,8 +757,8 @@ pub struct ClusterStatus {
     /// The nsqds whose members are all away, according to the responding member's registry, which can be out of date
     /// without a quorum. They do not affect the cluster's health.
     pub stranded_nsqds: StrandedNsqds,
-    /// The nsqds whose own members are all away, and that another member has adopted until they restart. The responding
-    /// member knows only of the adoptions since its own start.
+    /// The nsqds that got their only working member 40 seconds or more after all their others had become away, as by an
+    /// adoption or a slow failover.
     #[serde(default)]
     pub adopted_nsqds: NsqdGroup,
 }

@@ -42,7 +42,7 @@ use axum::http::Request;
 use axum::http::header::ACCEPT;
 use axum::response::{IntoResponse, Response};
 use raftlookupd_raft::health::human_duration;
-use raftlookupd_raft::storage::registry::db::{QueryContext, Stranded, StrandedGroup};
+use raftlookupd_raft::storage::registry::db::QueryContext;
 use raftlookupd_raft::storage::registry::values::UnixMillis;
 use raftlookupd_raft::{NodeHandle, StartupStatus};
 use tokio::net::TcpListener;
@@ -311,16 +311,6 @@ impl AppState {
             tombstone_lifetime_ms: to_millis(self.tombstone_lifetime),
             away_timeout_ms: to_millis(self.inactive_producer_timeout),
         }
-    }
-
-    /// The nsqds that have no working member, and those that have one only because it has adopted them.
-    async fn stranded_and_adopted(&self, node: &NodeHandle) -> (Stranded, StrandedGroup) {
-        let mut stranded = node.stranded_nsqds(self.query_context(node.now())).await;
-        let adopted = self
-            .repair
-            .as_ref()
-            .map(|repair| repair.report_adoptions(&mut stranded));
-        (stranded, adopted.unwrap_or_default())
     }
 }
 

@@ -60,7 +60,6 @@ pub(crate) struct RegistryScans {
     pub(crate) producers: ProducerStates,
     pub(crate) gaps: Gaps,
     pub(crate) stranded: Stranded,
-    pub(crate) adopted_nsqds: usize,
 }
 
 /// Everything that is read at a scrape.

@@ -255,7 +255,7 @@ fn explain_connection(
             let reason = match hidden {
                 HiddenReason::NotRegistered => "not_registered",
                 HiddenReason::Inactive => "inactive",
-                HiddenReason::MemberAway => "member_away",
+                HiddenReason::MemberAway | HiddenReason::LeftAdopter => "member_away",
                 HiddenReason::MemberRemoved => "member_removed",
             };
             reason.into()
@@ -360,6 +360,13 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
             .filter(move |one| one.hidden == Some(hidden));
         join_member_names(hidden_attachments, context)
     };
+    if let Some(members) = members_hidden_by(HiddenReason::LeftAdopter) {
+        // The history shows the adopter's releases as if the nsqd had unregistered its topics.
+        clauses.push(format!(
+            "has left the member that had it during the outage of {members}"
+        ));
+        return clauses;
+    }
     clauses.extend(not_registered_clauses(attachments, context));
     if let Some(TopicLoss::Unregistered(at)) = explanation.loss {
         clauses.push(format!("unregistered the topic {} ago", ago(at)));

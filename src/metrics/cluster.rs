@@ -322,8 +322,8 @@ pub(super) fn encode_stranded(encoder: &mut Encoder, status: &Status, scans: &Re
     );
     encoder.gauge(
         "nsqlookup_adopted_nsqds",
-        "nsqds whose own members are all away, and that another member has adopted until they restart",
-        scans.adopted_nsqds,
+        "nsqds that got their only working member 40 s or more after their others became away, as by an adoption",
+        scans.stranded.adopted.count,
     );
 }
 

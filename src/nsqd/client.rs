@@ -69,6 +69,7 @@ struct NsqdInfo {
     broadcast_address: String,
     hostname: Option<String>,
     tcp_port: i64,
+    start_time: Option<i64>,
 }
 
 /// An error response of nsqd.
@@ -148,6 +149,7 @@ pub(crate) struct NsqdClient {
     address: SocketAddr,
     base_url: String,
     pause_timeout: Duration,
+    start_time: Option<i64>,
 }
 
 impl NsqdClient {
@@ -190,7 +192,9 @@ impl NsqdClient {
             }
             info => info,
         };
-        client.verify(info?, kind, nsqd).await?;
+        let info = info?;
+        client.start_time = info.start_time;
+        client.verify(info, kind, nsqd).await?;
         Ok(client)
     }
 
@@ -202,7 +206,13 @@ impl NsqdClient {
             address,
             base_url,
             pause_timeout: WORK_TIMEOUT,
+            start_time: None,
         }
+    }
+
+    /// When the nsqd has started, in seconds on its own clock. It tells one process from the next.
+    pub(crate) fn start_time(&self) -> Option<i64> {
+        self.start_time
     }
 
     /// Changes the timeout for pausing and unpausing a topic.
@@ -233,7 +243,9 @@ impl NsqdClient {
             info.tcp_port = announced;
         }
         let announced = join_host_port(&info.broadcast_address, info.tcp_port);
-        if announced != nsqd.address() || info.version != nsqd.version {
+        // An IDENTIFY always has a version. Without one, the caller accepts any.
+        let is_other_version = !nsqd.version.is_empty() && info.version != nsqd.version;
+        if announced != nsqd.address() || is_other_version {
             let (version, announced) = (quotable(&info.version), quotable(&announced));
             return Err(NsqdError::OtherNsqd(format!(
                 "another nsqd {version}, which announces {announced}"

@@ -57,6 +57,7 @@
 //! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
 //! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
 //! | Is an nsqd hidden although the registry lists it? | `is_disconnected` and `is_hidden` in `outage/wanted` |
+//! | Does a close leave its nsqd stranded? | the table in `adopted` |
 //! | When does a kept claim go? | the table in `producer/lifecycle` |
 //! | What does a session's first PING remove? | `ping` in `commands`, and `withdraw_absent_topics` in `tick` |
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
@@ -104,6 +105,7 @@
 //!   every change of that registry.
 //! - Whatever is stored twice agrees after each call: see [`Owner::check_invariants`].
 
+mod adopted;
 mod batches;
 mod commands;
 mod ephemeral_topics;

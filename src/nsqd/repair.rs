@@ -10,7 +10,7 @@
 //! - `retirement` decides whether a channel that an nsqd has unregistered was retired, so that the owner deletes it. PURE.
 //! - `scheduler` decides when to visit which nsqd. PURE.
 //! - `visit` repairs the topics of one nsqd, and `slow_pauses` limits how many visits wait for a busy one.
-//! - `adoption` adds this member to the lookupds of an nsqd whose members are all away.
+//! - `adoption` adds this member to the lookupds of an nsqd whose members are all away, and withdraws it again.
 //! - `registry` finds the channels of a topic, and the gaps.
 //! - `emptied` finds the nsqds that have lost their disks while no member ran.
 //! - `warnings` tells operators at which members repairs are off or fail. PURE.
@@ -137,6 +137,7 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Handles IDENTIFY.
     pub(crate) fn open(&self, session: SessionId, target: Target) {
+        self.mark_if_adopted(&target.producer_id());
         self.update(|scheduler, now| scheduler.open(now, session, target));
     }
 
@@ -192,7 +193,9 @@ impl<E: Environment> ChannelRepair<E> {
 
     /// Handles the end of a session, before the owner does.
     pub(crate) fn close(&self, session: SessionId) {
-        self.update(|scheduler, _| scheduler.close(session));
+        if let Some(id) = self.update(|scheduler, _| scheduler.close(session)) {
+            self.mark_if_adopted(&id);
+        }
     }
 
     /// Takes over the pauses that an earlier process has noted.

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
 use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
-use crate::cli::fleet::lookupds::shares_tcp_address;
+use crate::cli::fleet::lookupds::has_balancer;
 use crate::cli::output::{OutputFormat, print_note, print_result};
 use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
@@ -499,12 +499,8 @@ async fn remove(
 async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
     let (nsqds, members) = tokio::join!(client.all_nsqds(), client.members());
     // Behind a load balancer, the nsqds need no update, and the command would skip every member.
-    let has_balancer = members.is_ok_and(|WithJson { body: all, .. }| {
-        all.members
-            .iter()
-            .any(|member| shares_tcp_address(member, &all))
-    });
-    if nsqds.is_ok_and(|all| !all.is_empty()) && !has_balancer {
+    let is_balanced = members.is_ok_and(|members| has_balancer(&members.body));
+    if nsqds.is_ok_and(|all| !all.is_empty()) && !is_balanced {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
         ));
@@ -525,7 +521,9 @@ fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member:
         let problem = if has_no_other(nsqd) {
             format!("was connected only to {member}, and is no longer listed")
         } else if nsqd.adopted_from == [member] {
-            format!("was adopted from {member}, and will have no member after its next restart")
+            format!(
+                "got its member late in the outage of {member}, so it may be configured with only {member}"
+            )
         } else {
             continue;
         };

@@ -42,6 +42,13 @@ pub(crate) fn shares_tcp_address(member: &Member, all: &Members) -> bool {
     is_shared_address(&member.name, member.tcp_address.as_ref(), all)
 }
 
+/// Whether members announce a load balancer. Each nsqd then has one member, and finds another by itself.
+pub(crate) fn has_balancer(all: &Members) -> bool {
+    all.members
+        .iter()
+        .any(|member| shares_tcp_address(member, all))
+}
+
 /// Whether an nsqd neither is connected to a member, nor has it among its lookupds.
 pub(crate) fn lacks_member(
     member: &str,

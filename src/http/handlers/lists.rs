@@ -219,12 +219,10 @@ async fn serve_nsqds<S: RegistrySource + Clone + Send + Sync + 'static>(
     let connections = move |nsqd: &OwnedProducer, is_hidden| {
         is_requested(nsqd, is_hidden).then(|| owner.remote_addresses(&nsqd.id))
     };
-    let adopted_from = state.repair.as_ref().map(|repair| repair.adopted_from());
-    let adopted_from = adopted_from.unwrap_or_default();
     let (pool, scope) = (PoolKind::Registry, Some(PendingScope::Connections));
     let response = read.respond_large(state, client, pool, scope, move |registry, writer| {
         let context = explain_context(registry.source, registry.query_context);
-        registry.write_nsqds(&context, &adopted_from, connections, writer)?;
+        registry.write_nsqds(&context, connections, writer)?;
         Ok(!registry.pending.is_empty())
     });
     response.await

@@ -72,7 +72,7 @@ fn scrape(
 
 async fn scan_registry(state: &AppState, node: &NodeHandle) -> RegistryScans {
     let query_context = state.query_context(node.now());
-    let (stranded, adopted) = state.stranded_and_adopted(node).await;
+    let stranded = node.stranded_nsqds(query_context).await;
     let mut counter = ProducerCounter::default();
     let mut gap_scan = GapScan::new(GapFilter::default(), query_context.now);
     RegistryScans {
@@ -81,7 +81,6 @@ async fn scan_registry(state: &AppState, node: &NodeHandle) -> RegistryScans {
             .await,
         gaps: node.read_in_steps(|db| gap_scan.step(db)).await,
         stranded,
-        adopted_nsqds: adopted.count,
     }
 }
 

@@ -37,7 +37,7 @@ pub(in crate::http) async fn cluster_status(
 ) -> Result<ApiResponse, HttpError> {
     let node = state.node().await?;
     let context = state.query_context(node.now());
-    let (stranded, adopted) = state.stranded_and_adopted(&node).await;
+    let stranded = node.stranded_nsqds(context).await;
     let status: Status = node.status();
     let totals = node.read(|db| db.totals());
     let initial = status
@@ -80,7 +80,7 @@ pub(in crate::http) async fn cluster_status(
             hidden: stranded.hidden.into(),
             timeout_ms: context.away_timeout_ms,
         },
-        adopted_nsqds: adopted.into(),
+        adopted_nsqds: stranded.adopted.into(),
         committed_events: status.committed_events,
         staleness_ms: node.staleness().as_millis() as u64,
         topics: totals.topics,

@@ -25,6 +25,16 @@ use crate::http::error::HttpError;
 use crate::http::explanation::{ExplainContext, topic_summary};
 use crate::http::response_pool::{BodyWriter, BuildError};
 
+/// What the registry has about an nsqd of /nsqds.
+#[derive(Default)]
+struct RecordedNsqd {
+    /// Each member that has a record of the nsqd, with whether the nsqd is connected to it.
+    members: BTreeMap<MemberId, bool>,
+    adopted_from: Vec<MemberId>,
+    is_listed: bool,
+    remote_addresses: Vec<String>,
+}
+
 impl<S: RegistrySource> RegistryView<'_, S> {
     /// GET /topics.
     pub(super) fn write_topics(&self, writer: &mut impl BodyWriter) -> Result<(), BuildError> {
@@ -131,17 +141,18 @@ impl<S: RegistrySource> RegistryView<'_, S> {
     pub(in crate::http) fn write_nsqds(
         &self,
         explain_context: &ExplainContext,
-        adopted_from: &BTreeMap<ProducerId, Vec<MemberId>>,
         connections: impl Fn(&OwnedProducer, bool) -> Option<Vec<String>>,
         writer: &mut impl BodyWriter,
     ) -> Result<(), BuildError> {
         writer.write_raw(b"{\"nsqds\":[");
         let mut is_first = true;
-        let mut write = |nsqd: &OwnedProducer,
-                         mut members: BTreeMap<MemberId, bool>,
-                         is_listed: bool,
-                         remote_addresses: Vec<String>,
-                         writer: &mut _| {
+        let mut write = |nsqd: &OwnedProducer, recorded: RecordedNsqd, writer: &mut _| {
+            let RecordedNsqd {
+                mut members,
+                adopted_from,
+                is_listed,
+                remote_addresses,
+            } = recorded;
             let pending = self.pending.nsqds.get(&nsqd.id);
             let hidden = !is_listed && pending.is_none();
             let Some(connections) = connections(nsqd, hidden) else {
@@ -154,8 +165,9 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                 let names = ids.filter_map(|(id, _)| explain_context.names.get(id));
                 names.map(String::as_str).collect()
             };
-            let own_members = adopted_from.get(&nsqd.id).into_iter().flatten();
-            let own_names = own_members.filter_map(|id| explain_context.names.get(id));
+            let own_names = adopted_from
+                .iter()
+                .filter_map(|id| explain_context.names.get(id));
             let pending_topics = pending.iter().flat_map(|pending| pending.topics.keys());
             let registered = RegisteredNsqd {
                 producer: Producer::from(nsqd.view()),
@@ -183,33 +195,29 @@ impl<S: RegistrySource> RegistryView<'_, S> {
                     !is_closed && !explain_context.unreachable.contains_key(id)
                 });
                 let ids = explain_context.names.keys().copied();
-                // Each member that has a record of the nsqd, with whether the nsqd is connected to it.
                 let members: BTreeMap<MemberId, bool> = ids
                     .filter(|id| db.recorded_attachment(*id, &nsqd.id).is_some())
                     .map(|id| (id, present.contains(&id)))
                     .collect();
-                (
+                let recorded = RecordedNsqd {
                     members,
-                    !has_left && db.lists_producer(&nsqd.id, self.query_context),
-                    db.remote_addresses_of(&nsqd.id),
-                    nsqd,
-                )
+                    adopted_from: db.adopted_from(&nsqd.id).collect(),
+                    is_listed: !has_left && db.lists_producer(&nsqd.id, self.query_context),
+                    remote_addresses: db.remote_addresses_of(&nsqd.id),
+                };
+                (nsqd, recorded)
             };
             (nsqds.into_iter().map(with_state).collect(), next)
         };
-        self.write_all_pages(
-            read_page,
-            writer,
-            |(members, is_listed, remote_addresses, nsqd), writer| {
-                // A pending session is newer than a hidden one.
-                let newer = unlisted.remove(&nsqd.id).filter(|_| !is_listed);
-                let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
-                write(nsqd, members, is_listed, remote_addresses, writer);
-                Ok(())
-            },
-        )?;
+        self.write_all_pages(read_page, writer, |(nsqd, recorded), writer| {
+            // A pending session is newer than a hidden one.
+            let newer = unlisted.remove(&nsqd.id).filter(|_| !recorded.is_listed);
+            let nsqd = newer.map_or(&nsqd, |newer| &newer.producer);
+            write(nsqd, recorded, writer);
+            Ok(())
+        })?;
         for nsqd in unlisted.values() {
-            write(&nsqd.producer, BTreeMap::new(), false, Vec::new(), writer);
+            write(&nsqd.producer, RecordedNsqd::default(), writer);
         }
         writer.write_raw(b"]}");
         Ok(())

@@ -97,25 +97,26 @@ export function strandedNsqds({ status }) {
   return stranded && stranded.listed.count + stranded.hidden.count > 0 ? stranded : null;
 }
 
-/** Warns of the nsqds whose members are all away, and of those that another member has adopted. */
+/** Warns of the nsqds whose members are all away, and of those that got another member only late. */
 export function strandedBanner(state) {
   const stranded = strandedNsqds(state);
   const adopted = state.status?.adopted_nsqds;
   const headline = (group, text) => h("strong", {},
     group.examples.map((example, index) => [index > 0 && ", ", hostAndPort(example)]), andMore(group.count, group.examples.length),
     ` ${group.count === 1 ? "is" : "are"} ${text}. `);
+  const adoption = state.status?.repairs ? " Unless they announce a load balancer, the other members try to adopt it once its members have been away for 45 seconds." : "";
   const warning = (group, consequence) => group.count > 0 && banner("warning",
     headline(group, "connected to no working member"),
-    `${consequence} If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also connect it to the other members:`,
+    `${consequence}${adoption} If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also connect it to the other members:`,
     h("code", { class: "command" }, "raftlookupd nsqds update --yes"));
   return h("div", {}, stranded && [
     warning(stranded.hidden, "Such an nsqd is hidden from lookups, so new consumers get none of its messages."),
     warning(stranded.listed,
       `Consumers do not find such an nsqd's new topics, and it leaves all lookups after ${duration(stranded.timeout_ms)} without a member.`),
   ], adopted?.count > 0 && banner("warning",
-    headline(adopted, "listed only through an adoption"),
-    "All configured members of such an nsqd are away, and another member has adopted it. Each restart of the nsqd unlists it for a minute or longer. ",
-    "Bring its member back, or restart the nsqd with a --lookupd-tcp-address for each member."));
+    headline(adopted, "connected to only one member, and only since late in the outage of another"),
+    "Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart. ",
+    "Bring the other member back, or check that the nsqd has a --lookupd-tcp-address for each member."));
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */

@@ -48,8 +48,8 @@ pub(crate) async fn add_lookupds<T>(
     }
 }
 
-/// Reads the list again, because somebody else may have changed it during the wait.
-async fn remove_lookupds(
+/// Reads the list again, because somebody else may have changed it meanwhile.
+pub(crate) async fn remove_lookupds(
     nsqd: &impl LookupdRequests,
     addresses: &[String],
 ) -> Result<(), NsqdError> {

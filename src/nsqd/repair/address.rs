@@ -92,9 +92,16 @@ impl NsqdConnector {
             },
             Route::Refused => NsqdError::Other(format!(
                 "{} also connects from there, and announces the same HTTP port",
-                other_nsqd.unwrap_or_default()
+                other_nsqd.as_deref().unwrap_or_default()
             )),
         };
+        // Without a resolved name, advice about the broadcast address is a guess. Only a repair cannot wait for that.
+        if target.is_for_adoption
+            && other_nsqd.is_none()
+            && !self.has_other_address(nsqd, source).await
+        {
+            return Err(format!("at {source}, from which it connects: {source_error}").into());
+        }
         let mut fallback = Vec::new();
         if matches!(source_error, NsqdError::Unreachable { .. }) {
             if !may_use_broadcast_address && is_this_machine(source) {
@@ -133,6 +140,12 @@ impl NsqdConnector {
             return connect(AddressKind::Broadcast).await;
         }
         connected
+    }
+
+    /// Whether an nsqd's broadcast address leads anywhere but to its source address.
+    async fn has_other_address(&self, nsqd: &Producer, source: IpAddr) -> bool {
+        let resolved = self.resolve(&nsqd.broadcast_address).await;
+        resolved.is_ok_and(|ips| ips.iter().any(|ip| ip.to_canonical() != source))
     }
 
     fn why_not_broadcast_address(&self, resolve_error: Option<ResolveError>) -> String {
@@ -323,7 +336,14 @@ mod tests {
             let router = axum::Router::new().fallback(info.to_string());
             tokio::spawn(axum::serve(listener, router).into_future());
             let destination = None;
-            let error = connector.connect(&Target { nsqd, destination }).await.err();
+            let error = connector
+                .connect(&Target {
+                    nsqd,
+                    destination,
+                    is_for_adoption: false,
+                })
+                .await
+                .err();
             assert_eq!(error.is_none(), is_reached, "{error:?}");
             assert!(error.is_none_or(|error| error.to_string().ends_with("restart the nsqd")));
         }

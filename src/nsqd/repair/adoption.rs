@@ -3,38 +3,38 @@
 //! nsqd cannot learn the other members by itself, but it lets anybody change that list. The members take turns, so they
 //! need no agreement, and a member that an nsqd cannot reach leaves it to the next.
 //!
-//! - `candidates` decides when this member tries which nsqd, and remembers the adoptions. PURE.
+//! - `candidates` decides when this member visits which nsqd. PURE.
 //! - `addresses` decides which address a member adds, and whether a list names a member. PURE.
-//! - `attempt` visits one nsqd.
+//! - `attempt` visits one nsqd, to add this member's address or to withdraw it.
 //!
-//! This file shows `candidates` the registry once a second.
+//! This file shows `candidates` the registry once a second. A member remembers only its own additions. If an adopted nsqd
+//! restarts, it is the registry that keeps the nsqd stranded: see [`Close::Adopted`].
+//!
+//! [`Close::Adopted`]: raftlookupd_raft::storage::registry::close::Close::Adopted
 //!
 //! # Invariants
-//! - A member adds its address only while none of the nsqd's members is present.
-//! - It changes only a list that names an absent member which this process has met. So it bypasses no load balancer, and
-//!   leaves the nsqds of another installation alone, also if it runs on a copy of that installation's data.
-//! - It removes nothing but the address that it has just added.
+//! - A member adds its address only while none of the nsqd's members is present, and never while it may run on a copy.
+//! - It changes only a list that names an absent member. So it bypasses no load balancer, and leaves the nsqds of another
+//!   installation alone.
+//! - It removes nothing but the address that it has added to that very process, and that never unlists the nsqd.
 
 mod addresses;
 mod attempt;
 mod candidates;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{
-    RegistrationDb, Stranded, StrandedCursor, StrandedGroup,
-};
+use raftlookupd_raft::storage::registry::db::{RegistrationDb, StrandedCursor};
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::environment::Environment;
-use super::{ChannelRepair, Target, resume_panic};
-use addresses::is_replaceable;
+use super::{ChannelRepair, resume_panic};
+use addresses::is_behind_balancer;
 pub(super) use candidates::Candidates;
-use candidates::{Attachments, Attempt, ClusterView, Status};
+use candidates::{Attempt, ClusterView};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -69,6 +69,14 @@ impl<E: Environment> ChannelRepair<E> {
         self.candidates.lock().take_due()
     }
 
+    /// Tells the owner what a close means, if this member has changed the nsqd's list.
+    pub(super) fn mark_if_adopted(&self, id: &ProducerId) {
+        let close = self.candidates.lock().close_of(id);
+        if let Some(close) = close {
+            self.environment.set_adopter_close(id, close);
+        }
+    }
+
     /// Returns `None` if the registry has not loaded.
     async fn scan(&self) -> Option<()> {
         let environment = &self.environment;
@@ -76,91 +84,62 @@ impl<E: Environment> ChannelRepair<E> {
         while !environment.read_registry(|db| db.find_stranded(&mut cursor, &mut stranded))? {
             yield_now().await;
         }
-        let known = self.candidates.lock().ids();
-        // This is all that a healthy day costs.
-        if stranded.is_empty() && known.is_empty() {
+        let adopted = self.candidates.lock().begin_scan(self.now());
+        let (this_member, time) = environment.member_and_time()?;
+        // A healthy day costs no more than this, and the nsqds behind a load balancer find another member by themselves.
+        if stranded.is_empty() && adopted.is_empty() || self.announces_balancer(this_member) {
             return Some(());
         }
-        let cluster = self.view_cluster(!stranded.is_empty()).await?;
-        stranded.retain(|id| known.binary_search(id).is_err());
-        for (count, id) in (1..).zip(known.into_iter().chain(stranded)) {
-            let attachments = environment.read_registry(|db| attachments_of(&id, db))?;
-            self.candidates
-                .lock()
-                .observe(self.now(), id, attachments, &cluster);
-            if count % NSQDS_PER_STEP == 0 {
-                yield_now().await;
+        let cluster = ClusterView {
+            this_member,
+            // Only the waiting time depends on it, because each attempt confirms the registry again.
+            is_current: (stranded.is_empty() || environment.confirm_registry(SCAN_INTERVAL).await)
+                && !environment.read_owner(|owner, _| owner.may_be_copy()),
+            present: environment.read_registry(present_members)?,
+            time,
+        };
+        for page in stranded.chunks(NSQDS_PER_STEP) {
+            for (id, since) in page {
+                self.candidates
+                    .lock()
+                    .observe_stranded(self.now(), id, *since, &cluster);
             }
+            yield_now().await;
+        }
+        for page in adopted.chunks(NSQDS_PER_STEP) {
+            for id in page {
+                let (is_registered, returned_at) = environment.read_registry(|db| {
+                    let others = db
+                        .present_connections(id)
+                        .filter(|(member, _)| *member != this_member);
+                    (
+                        db.first_attached_at(id).is_some(),
+                        others.map(|(_, at)| at).max(),
+                    )
+                })?;
+                match returned_at {
+                    Some(at) => {
+                        self.candidates
+                            .lock()
+                            .observe_returned(self.now(), id, at, &cluster)
+                    }
+                    None if !is_registered => self.candidates.lock().forget_addition(id),
+                    None => {}
+                }
+            }
+            yield_now().await;
         }
         Some(())
     }
 
-    async fn view_cluster(&self, has_stranded: bool) -> Option<ClusterView> {
-        let environment = &self.environment;
-        // Only the time in which nsqds are stranded depends on it, and each attempt confirms the registry again.
-        let has_quorum = !has_stranded || environment.confirm_registry(SCAN_INTERVAL).await;
-        let mut cluster = ClusterView {
-            this_member: environment.member_and_time()?.0,
-            has_quorum,
-            ..ClusterView::default()
-        };
-        let members = environment.members();
-        for member in &members {
-            let is_away = |db: &RegistrationDb| {
-                let row = db.member(member.id).filter(|row| !row.removed)?;
-                Some(row.away.is_some())
-            };
-            match environment.read_registry(is_away)? {
-                Some(false) => cluster.present.push(member.id),
-                Some(true) => cluster.away.push(member.id),
-                None => {}
-            }
-            cluster
-                .replaceable
-                .extend(is_replaceable(member, &members).then_some(member.id));
-        }
-        cluster.present.sort_unstable();
-        Some(cluster)
-    }
-
-    /// Returns the adopted nsqds whose own members are all away. Adds those to `stranded` that have lost their adopter by
-    /// restarting, because the registry has forgotten them.
-    pub(crate) fn report_adoptions(&self, stranded: &mut Stranded) -> StrandedGroup {
-        let mut adopted = StrandedGroup::default();
-        for (id, status, own_members) in self.candidates.lock().statuses() {
-            match status {
-                Status::Adopted => adopted.add(id, own_members),
-                Status::Lost => stranded.hidden.add(id, own_members),
-                Status::Stranded | Status::Gone | Status::Returned => {}
-            }
-        }
-        adopted
-    }
-
-    /// For each nsqd that still has an adopter's address, the members that it had before.
-    pub(crate) fn adopted_from(&self) -> BTreeMap<ProducerId, Vec<MemberId>> {
-        let candidates = self.candidates.lock();
-        let adopted = candidates
-            .statuses()
-            .filter(|(_, status, _)| matches!(status, Status::Adopted | Status::Returned));
-        adopted
-            .map(|(id, _, own)| (id.clone(), own.collect()))
-            .collect()
+    fn announces_balancer(&self, this_member: MemberId) -> bool {
+        let members = self.environment.members();
+        let mut own = members.iter().filter(|member| member.id == this_member);
+        own.any(|member| is_behind_balancer(member, &members))
     }
 }
 
-fn attachments_of(id: &ProducerId, db: &RegistrationDb) -> Attachments {
-    let newest = db.attachment_rows(id).max_by_key(|row| row.at);
-    Attachments {
-        members: db
-            .attachment_rows(id)
-            .map(|row| (row.member, row.at))
-            .collect(),
-        newest: newest.map(|row| {
-            (
-                row.member,
-                Target::new(id, &row.info, &row.remote_address, None),
-            )
-        }),
-    }
+fn present_members(db: &RegistrationDb) -> Vec<MemberId> {
+    let is_present = |id: &MemberId| db.member(*id).is_some_and(|row| row.away.is_none());
+    db.current_members().filter(is_present).collect()
 }

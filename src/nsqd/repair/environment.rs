@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::MemberStatus;
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 
 use super::scheduler::{PauseNote, Target};
 use crate::nsqd::client::NsqdError;
@@ -50,6 +51,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::retire_channel`].
     fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey);
 
+    /// See [`Owner::set_adopter_close`].
+    fn set_adopter_close(&self, id: &ProducerId, close: Close);
+
     /// Waits until this member's registry includes everything that was committed before the call. Returns `false` if no
     /// quorum has confirmed that in time.
     fn confirm_registry(&self, timeout: Duration) -> impl Future<Output = bool> + Send;
@@ -66,6 +70,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
 
     /// The address at which the nsqd has responded.
     fn ip_of(&self, client: &Self::Client) -> IpAddr;
+
+    /// See [`NsqdClient::start_time`](crate::nsqd::client::NsqdClient::start_time).
+    fn start_time(&self, client: &Self::Client) -> Option<i64>;
 
     /// The addresses of a host; none if that fails.
     fn resolve(&self, host: &str) -> impl Future<Output = Vec<IpAddr>> + Send;

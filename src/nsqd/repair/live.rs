@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use raftlookupd_raft::{MemberStatus, Networks, NodeHandle};
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, watch};
@@ -122,6 +123,10 @@ impl Environment for LiveEnvironment {
         self.owner.retire_channel(session, name);
     }
 
+    fn set_adopter_close(&self, id: &ProducerId, close: Close) {
+        self.owner.set_adopter_close(id, close);
+    }
+
     async fn confirm_registry(&self, timeout: Duration) -> bool {
         match self.node() {
             Some(node) => node.barrier(timeout).await.is_ok(),
@@ -147,6 +152,10 @@ impl Environment for LiveEnvironment {
 
     fn ip_of(&self, client: &NsqdClient) -> IpAddr {
         client.ip()
+    }
+
+    fn start_time(&self, client: &NsqdClient) -> Option<i64> {
+        client.start_time()
     }
 
     async fn resolve(&self, host: &str) -> Vec<IpAddr> {

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
+use raftlookupd_raft::storage::registry::rows::AttachmentRow;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 use rand::SeedableRng;
@@ -74,6 +75,9 @@ pub(crate) struct Target {
     /// This machine's address at which the session has arrived. A stored note may lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) destination: Option<IpAddr>,
+    /// Whether the visit is an attempt to adopt the nsqd, for which no lookup waits.
+    #[serde(skip)]
+    pub(super) is_for_adoption: bool,
 }
 
 impl Target {
@@ -92,7 +96,19 @@ impl Target {
             version: info.version.clone(),
             ..Producer::default()
         };
-        Target { nsqd, destination }
+        Target {
+            nsqd,
+            destination,
+            is_for_adoption: false,
+        }
+    }
+
+    /// An nsqd that may have restarted since this attachment, with any version.
+    pub(super) fn for_adoption(id: &ProducerId, row: &AttachmentRow) -> Target {
+        let mut target = Target::new(id, &row.info, &row.remote_address, None);
+        target.nsqd.version.clear();
+        target.is_for_adoption = true;
+        target
     }
 
     pub(super) fn producer_id(&self) -> ProducerId {
@@ -293,8 +309,12 @@ impl Scheduler {
         });
     }
 
-    pub(super) fn close(&mut self, session: SessionId) {
-        self.change(NsqdKey::Session(session), Nsqd::disconnect);
+    /// Returns the session's nsqd.
+    pub(super) fn close(&mut self, session: SessionId) -> Option<ProducerId> {
+        let key = NsqdKey::Session(session);
+        let id = self.nsqds.get(&key)?.id.clone();
+        self.change(key, Nsqd::disconnect);
+        Some(id)
     }
 
     /// Replaces the gaps with those that the registry shows now.
@@ -689,7 +709,15 @@ mod tests {
             ..Producer::default()
         };
         let (session, destination) = (SessionId(session), None);
-        scheduler.open(NOW, session, Target { nsqd, destination });
+        scheduler.open(
+            NOW,
+            session,
+            Target {
+                nsqd,
+                destination,
+                is_for_adoption: false,
+            },
+        );
         let key = NsqdKey::Session(session);
         let topics = (0..100).map(|number| Arc::from(format!("{number:064}")));
         topics

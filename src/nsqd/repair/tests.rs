@@ -1,8 +1,9 @@
 //! Runs the repairs of three members against simulated nsqds, on a simulated clock.
 //!
 //! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
-//! drives them all. `adoptions`, `histories`, `pauses`, `processes` and `retirements` check properties of seeded histories, and `scripts` has single situations.
+//! drives them all. `adoptions`, `histories`, `pauses`, `processes` and `retirements` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
 
+mod adoption_scripts;
 mod adoptions;
 mod cluster;
 #[allow(dead_code, unreachable_pub)] // the tests of sessions use all of it

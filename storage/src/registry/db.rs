@@ -23,7 +23,7 @@
 //! | away | member | the leader receives no keep-alives from it | yes, until a timeout | any batch of the member |
 //! | absent | attachment | it is inherited or vacant, or its member is away | as above | as above; `Expire`, if the nsqd has stopped elsewhere and its member is away |
 //! | inactive | attachment | the member receives no PINGs | no | `SetActive` |
-//! | hidden | attachment | it is inactive, or its member has been away for too long or was removed | no | as above |
+//! | hidden | attachment | it is inactive, its member has been away for too long or was removed, or it is absent and the producer has left its adopter | no | as above |
 //! | stranded | producer | all members that have an attachment of it are away | yes, until those are hidden | a batch of one of them; `Attach` at another member |
 //! | live | attachment | it has not ended: any of the above | | `Detach`, `Expire`, `RemoveMember` |
 //! | leaving | attachment | it has ended, but still has claims to be removed | no | [`Event::Sweep`]s |

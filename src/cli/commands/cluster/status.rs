@@ -1,6 +1,5 @@
 //! Runs `raftlookupd status`, `cluster status` and `cluster members`: prints the state of a cluster on one screen.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -11,6 +10,7 @@ use crate::api::{ChannelGap, ClusterHealth, ClusterStatus, Members, NsqdGroup, S
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClusterClient, HealthResponse, MIXED_CLUSTERS_ADVICE, WithJson};
 use crate::cli::fleet::hints::describe_gaps;
+use crate::cli::fleet::lookupds::has_balancer;
 use crate::cli::output::{
     OutputFormat, format_registry_size, join_some, pluralize, print_note, print_result,
 };
@@ -254,21 +254,25 @@ impl Report {
     }
 
     /// Only a member with a leader knows whether nsqds have connected to another member meanwhile.
-    fn current_statuses(&self) -> impl Iterator<Item = &ClusterStatus> {
+    fn current_status(&self) -> Option<&ClusterStatus> {
         std::iter::once(&self.status)
             .chain(self.statuses.values())
-            .filter(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
+            .find(|status| status.cluster_id == self.status.cluster_id && status.leader.is_some())
     }
 
-    /// A member that has restarted knows nothing of earlier adoptions, so the one that knows of most nsqds is right.
     fn stranded_nsqds(&self) -> Option<&StrandedNsqds> {
-        let all = self.current_statuses().map(|status| &status.stranded_nsqds);
-        all.min_by_key(|stranded| Reverse(stranded.listed.count + stranded.hidden.count))
+        Some(&self.current_status()?.stranded_nsqds)
     }
 
     fn adopted_nsqds(&self) -> Option<&NsqdGroup> {
-        let all = self.current_statuses().map(|status| &status.adopted_nsqds);
-        all.max_by_key(|adopted| adopted.count)
+        Some(&self.current_status()?.adopted_nsqds)
+    }
+
+    /// Whether the members try to adopt stranded nsqds.
+    fn tries_adoptions(&self) -> bool {
+        self.current_status()
+            .is_some_and(|status| status.repairs.is_some())
+            && !has_balancer(&self.members.body)
     }
 
     /// Each member knows only its own pending registrations.
@@ -330,7 +334,7 @@ impl Report {
                 escape(&describe_gaps(gaps))
             );
         }
-        text.extend(stranded.map(describe_stranded));
+        text.extend(stranded.map(|it| describe_stranded(it, self.tries_adoptions())));
         text.extend(self.adopted_nsqds().and_then(describe_adopted));
         for (name, count) in self.pending_by_member() {
             let count = pluralize(count, "registration");
@@ -366,11 +370,16 @@ async fn wait_for_acks(
 }
 
 /// Returns the warnings about stranded nsqds, which are empty if there are none.
-fn describe_stranded(stranded: &StrandedNsqds) -> String {
+fn describe_stranded(stranded: &StrandedNsqds, tries_adoptions: bool) -> String {
+    let adoption = if tries_adoptions {
+        "  The other members try to adopt it once its members have been away for 45 seconds, and log why if they cannot.\n"
+    } else {
+        ""
+    };
     let timeout = format_duration(Duration::from_millis(stranded.timeout_ms));
     let warning = |group: &NsqdGroup, consequence: &str| {
         Some(format!(
-            "warning: {} connected to no working member\n  {consequence}\n  \
+            "warning: {} connected to no working member\n  {consequence}\n{adoption}  \
              If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also run \
              raftlookupd nsqds update --yes.\n",
             subject_of(group)?
@@ -391,10 +400,9 @@ fn describe_stranded(stranded: &StrandedNsqds) -> String {
 
 fn describe_adopted(adopted: &NsqdGroup) -> Option<String> {
     Some(format!(
-        "warning: {} listed only through an adoption\n  \
-         All configured members of such an nsqd are away, and another member has adopted it. Each restart of the nsqd unlists it \
-         for a minute or longer.\n  \
-         Bring its member back, or restart the nsqd with a --lookupd-tcp-address for each member.\n",
+        "warning: {} connected to only one member, and only since late in the outage of another\n  \
+         Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart.\n  \
+         Bring the other member back, or check that the nsqd has a --lookupd-tcp-address for each member.\n",
         subject_of(adopted)?
     ))
 }

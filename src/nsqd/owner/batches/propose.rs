@@ -168,6 +168,8 @@ impl Owner {
             // A tick queues the producer again when the delay is over.
             return;
         }
+        // The registry may have been loading or out of date at the IDENTIFY, and a restored disconnect has had none.
+        producer.inherit_adoption(id, builder.local, builder.db);
         let mut reconciler = Reconciler {
             id,
             producer,

@@ -12,7 +12,7 @@
 //! | a session ends, and none is left, or the newest has sent a PING | | stays | ends, with a scan |
 //! | the timeout passes | | ends, unless there is a session | ends, with a scan |
 //! | the grace period passes without a session | | ends | ends, with a scan |
-//! | the nsqd is abandoned, or the registry has no attachment of it | | ends | ends |
+//! | the nsqd is abandoned, the registry has no attachment of it, or it is adopted and has no session left | | ends | ends |
 //!
 //! The timeout counts from the loading of the registry at the earliest. The timeout and the grace period end nothing while a
 //! disconnect is uncommitted. An UNREGISTER releases its one claim at any time.
@@ -39,6 +39,8 @@ pub(in crate::nsqd::owner) struct Lifecycle {
     sessions: Vec<SessionId>,
     session_end: SessionEnd,
     kept_claims: KeptClaims,
+    /// What the end of the last session is recorded as instead of its time, if the nsqd is adopted.
+    adopter_close: Option<Close>,
     /// The disconnect from another member that the registry showed at the last PING. An `Attach` erases it.
     refuted_disconnect: Option<Close>,
     /// The comparison with the topics of absent attachments, if one is due since the last PING.
@@ -93,6 +95,9 @@ impl Lifecycle {
             // Its recorded claims were about to be released.
             self.keep_while_reconnecting(now);
         }
+        // A withdrawal has ended an earlier session, and not this one.
+        self.adopter_close
+            .take_if(|close| *close == Close::Withdrawn);
         self.session_end.on_session_opened();
         self.sessions.push(session);
     }
@@ -123,6 +128,14 @@ impl Lifecycle {
         has_pinged: impl FnOnce(SessionId) -> bool,
     ) -> bool {
         self.sessions.retain(|open| *open != session);
+        self.set_adopter_close(self.adopter_close);
+        // The nsqd has closed the connection only because this member has told it to.
+        let is_withdrawn = self.adopter_close == Some(Close::Withdrawn);
+        let closed_by = if is_withdrawn {
+            ClosedBy::Member
+        } else {
+            closed_by
+        };
         self.session_end
             .on_session_closed(closed_by, self.sessions.is_empty(), now.cluster);
         // The remaining sessions may not have registered everything.
@@ -152,6 +165,15 @@ impl Lifecycle {
             KeptClaims::Reconnecting { until } => until <= now,
         };
         (has_timed_out || is_past_grace_period) && self.release_kept_claims()
+    }
+
+    /// Sets what the end of the last session is recorded as; `None` for its time.
+    pub(in crate::nsqd::owner) fn set_adopter_close(&mut self, close: Option<Close>) {
+        self.adopter_close = close;
+        if close.is_some() && self.sessions.is_empty() {
+            // No expiry would remove them, and the nsqd is not stranded until this member has detached it.
+            self.kept_claims = KeptClaims::None;
+        }
     }
 
     /// This member gives up waiting for the nsqd of an earlier incarnation.
@@ -210,6 +232,10 @@ impl Lifecycle {
 
     pub(in crate::nsqd::owner) fn session_end(&self) -> SessionEnd {
         self.session_end
+    }
+
+    pub(in crate::nsqd::owner) fn adopter_close(&self) -> Option<Close> {
+        self.adopter_close
     }
 
     /// Whether recorded but unwanted claims are kept, because the nsqd may still register them.

@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use raftlookupd_raft::MemberStatus;
 
 use crate::net::address::{
-    is_loopback, is_loopback_host, is_shared_address, join_host_port, split_host_port,
+    is_loopback, is_loopback_host, is_shared_address, join_host_port, port_of, split_host_port,
 };
 
 /// A member's announced V1 address, and that port at the host of its peer address. The first is by default a host name, which
 /// the nsqds may not know.
-pub(super) fn v1_addresses(member: &MemberStatus) -> Vec<String> {
+fn v1_addresses(member: &MemberStatus) -> Vec<String> {
     let announced = member.tcp_address.as_deref().unwrap_or_default();
     let (Ok((_, port)), Ok((host, _))) = (
         split_host_port(announced),
@@ -29,10 +29,15 @@ pub(super) fn is_behind_balancer(member: &MemberStatus, members: &[MemberStatus]
     is_shared_address(&member.name, member.tcp_address.as_ref(), all)
 }
 
-/// Whether this member may take over another's nsqds. A copy of a data path has never met the members of its original, and
-/// the nsqds behind a load balancer find another member by themselves.
-pub(super) fn is_replaceable(member: &MemberStatus, members: &[MemberStatus]) -> bool {
-    member.last_contact.is_some() && !is_behind_balancer(member, members)
+/// The addresses by which an nsqd's list can name a member. Its port is unknown if this process has not met it.
+pub(super) fn possible_addresses(member: &MemberStatus, list: &[String]) -> Vec<String> {
+    match (&member.tcp_address, split_host_port(&member.peer_address)) {
+        (None, Ok((host, _))) => {
+            let ports = list.iter().filter_map(|entry| port_of(entry));
+            ports.map(|port| join_host_port(host, port)).collect()
+        }
+        _ => v1_addresses(member),
+    }
 }
 
 /// Translates the source address that another member has seen. Loopback stands for that member's machine, and never for this
@@ -73,6 +78,8 @@ pub(super) fn offered_addresses(member: &MemberStatus, nsqd_ip: IpAddr) -> Vec<S
         is_loopback(nsqd_ip)
             || split_host_port(address).is_ok_and(|(host, _)| !is_loopback_host(host))
     });
+    // A name outlasts the IP address of a pod, in case the address is never withdrawn.
+    addresses.sort_by_key(|address| address.parse::<SocketAddr>().is_ok());
     addresses
 }
 
@@ -99,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_offers_loopback_only_to_an_nsqd_on_its_machine() {
+    fn a_member_offers_names_first_and_loopback_only_to_an_nsqd_on_its_machine() {
         for (announced, peer, nsqd, expected) in [
             ("a:4160", "a:4162", "10.0.0.7", "a:4160"),
             (
@@ -113,6 +120,12 @@ mod tests {
                 "[fd00::1]:4162",
                 "10.0.0.7",
                 "[fd00::1]:4160",
+            ),
+            (
+                "10.0.0.1:4160",
+                "a:4162",
+                "10.0.0.7",
+                "a:4160 10.0.0.1:4160",
             ),
             ("127.0.0.1:4260", "127.0.0.1:4262", "10.0.0.7", ""),
             (

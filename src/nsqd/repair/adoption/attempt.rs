@@ -1,25 +1,30 @@
-//! Tries to adopt one nsqd.
+//! Visits one nsqd, to adopt it or to withdraw from it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::MemberStatus;
-use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId};
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use tokio::time::{Instant, sleep};
 
 use super::addresses::{
-    is_behind_balancer, is_replaceable, is_same_name, leads_to, offered_addresses,
-    translate_source, v1_addresses,
+    is_behind_balancer, is_same_name, leads_to, offered_addresses, possible_addresses,
+    translate_source,
 };
-use super::candidates::{Attempt, Outcome};
-use crate::net::address::{is_loopback, port_of, split_host_port};
+use super::candidates::{ADOPTION_DELAY, Addition, Attempt, Goal, Outcome};
+use crate::net::address::{is_loopback, join_host_port, port_of, split_host_port};
 use crate::nsqd::client::NsqdError;
-use crate::nsqd::client::lookupds::{AdditionError, LookupdRequests, add_lookupds};
+use crate::nsqd::client::lookupds::{
+    AdditionError, LookupdRequests, add_lookupds, remove_lookupds,
+};
 use crate::nsqd::repair::environment::Environment;
 use crate::nsqd::repair::{ChannelRepair, Target};
+use crate::text::durations::to_millis;
 
-/// An nsqd connects at once, unless it is waiting a second for a member that does not respond.
+/// An nsqd usually connects at once. It can take longer if it has queued notifications, each of which waits a second for a
+/// member that does not respond. A later attempt then succeeds.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -28,140 +33,171 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nsqd chooses these names, and each can keep the resolver busy for seconds.
 const MAX_RESOLVED_ENTRIES: usize = 8;
 
-/// Why an attempt has not added this member.
-enum Stop {
-    /// The nsqd has a member, or no quorum has confirmed the opposite.
-    NotNeeded(Outcome),
-    Failed(Outcome, String),
-}
-
-impl From<NsqdError> for Stop {
-    fn from(error: NsqdError) -> Stop {
-        Stop::Failed(Outcome::Unchanged, error.to_string())
+impl From<NsqdError> for Outcome {
+    fn from(error: NsqdError) -> Outcome {
+        Outcome::Failed(error.to_string())
     }
-}
-
-fn refuse<T>(reason: &str) -> Result<T, Stop> {
-    Err(Stop::Failed(Outcome::Unchanged, reason.into()))
 }
 
 /// Carries out an attempt, and reports its end.
 pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, attempt: Attempt) {
+    let Attempt {
+        id,
+        goal,
+        this_member,
+    } = attempt;
     let adopter = Adopter {
         repair: &repair,
-        attempt: &attempt,
-        id: attempt.target.producer_id(),
+        nsqd: join_host_port(&id.broadcast_address, id.tcp_port),
+        id,
+        goal,
+        this_member,
         members: repair.environment.members(),
     };
-    let result = adopter.adopt().await;
-    let outcome = match &result {
-        Ok(_) => Outcome::Adopted,
-        Err(Stop::NotNeeded(outcome) | Stop::Failed(outcome, _)) => *outcome,
-    };
-    let is_first_failure = repair
+    let outcome = adopter.visit().await.err().unwrap_or(Outcome::Done);
+    if !repair
         .candidates
         .lock()
-        .finish(repair.now(), &adopter.id, outcome);
-    let nsqd = attempt.target.nsqd.address();
-    match result {
-        Ok(address) => tracing::warn!(
+        .finish(repair.now(), &adopter.id, &outcome)
+    {
+        return;
+    }
+    let (Outcome::Failed(error) | Outcome::NotConnected(error)) = outcome else {
+        return;
+    };
+    let nsqd = adopter.nsqd;
+    match goal {
+        Goal::Adopt => tracing::warn!(
             nsqd,
-            address,
-            "adopted an nsqd whose members are all away, until it restarts; bring a member back, or add the others to \
-             the nsqd's --lookupd-tcp-address"
+            error,
+            "cannot adopt an nsqd whose members are all away"
         ),
-        Err(Stop::Failed(_, error)) if is_first_failure => {
-            tracing::warn!(
-                nsqd,
-                error,
-                "cannot adopt an nsqd whose members are all away"
-            );
-        }
-        Err(_) => {}
+        Goal::Withdraw => tracing::warn!(
+            nsqd,
+            error,
+            "cannot withdraw from an adopted nsqd whose member is back"
+        ),
     }
 }
 
 struct Adopter<'a, E: Environment> {
     repair: &'a ChannelRepair<E>,
-    attempt: &'a Attempt,
     id: ProducerId,
+    /// The nsqd's address, for the log.
+    nsqd: String,
+    goal: Goal,
+    this_member: MemberId,
     members: Vec<MemberStatus>,
 }
 
 impl<E: Environment> Adopter<'_, E> {
-    /// Returns the address to which the nsqd has connected.
-    async fn adopt(&self) -> Result<String, Stop> {
-        let environment = &self.repair.environment;
+    async fn visit(&self) -> Result<(), Outcome> {
         // The attempt may have been queued for a while.
-        self.check_is_stranded()?;
-        let Some(this_member) = self.member(self.attempt.this_member) else {
-            return Err(Stop::NotNeeded(Outcome::Unconfirmed));
-        };
-        if is_behind_balancer(this_member, &self.members) {
-            return refuse(
-                "several members announce this member's address, as behind a load balancer",
-            );
+        self.check_is_needed()?;
+        let client = self
+            .repair
+            .environment
+            .connect(&self.locate().await?)
+            .await?;
+        // Before an adoption, this takes back what an earlier one has left. An nsqd dials only a new entry at once.
+        match self.withdraw(&client).await {
+            Ok(()) | Err(Outcome::Kept) if self.goal == Goal::Adopt => self.adopt(&client).await,
+            result => result,
         }
-        let client = environment.connect(&self.locate().await).await?;
-        let nsqd_ip = environment.ip_of(&client);
-        if !self
-            .names_own_member(&client.lookupds().await?, nsqd_ip)
-            .await
-        {
+    }
+
+    async fn adopt(&self, client: &E::Client) -> Result<(), Outcome> {
+        let (nsqd_ip, list) = (
+            self.repair.environment.ip_of(client),
+            client.lookupds().await?,
+        );
+        let own_ids =
+            self.read(|db| Vec::from_iter(db.attachment_rows(&self.id).map(|row| row.member)))?;
+        let own = Vec::from_iter(own_ids.into_iter().filter_map(|id| self.member(id)));
+        if !self.names_member(&list, &own, nsqd_ip).await {
             let reason = "its list of lookupds has no address that is known to belong to a member that is away";
-            return Err(Stop::Failed(Outcome::OtherLookupds, reason.into()));
+            return Err(Outcome::Failed(reason.into()));
         }
-        let offered = offered_addresses(this_member, nsqd_ip);
+        let this_member = self.member(self.this_member).ok_or(Outcome::Postponed)?;
+        let mut offered = offered_addresses(this_member, nsqd_ip);
+        // A copy that announces its original's address looks like a restarted member, but has met none of the original's
+        // peers. That address leads to the original, so the copy gets no session.
+        if own.iter().all(|member| member.tcp_address.is_none()) {
+            offered.retain(|address| Some(address) == this_member.tcp_address.as_ref());
+        }
         if offered.is_empty() {
-            return refuse("this member has only loopback addresses");
+            return Err(Outcome::Failed(
+                "this member can offer only loopback addresses".into(),
+            ));
         }
         for address in &offered {
-            if self.offer(&client, address).await? {
-                return Ok(address.clone());
+            if self.offer(client, address, &list).await? {
+                tracing::warn!(
+                    nsqd = self.nsqd,
+                    address,
+                    "adopted an nsqd whose members are all away; bring a member back, or add the others to the nsqd's \
+                     --lookupd-tcp-address"
+                );
+                return Ok(());
             }
         }
-        let reason = format!("it has not connected to {}", offered.join(" or "));
-        Err(Stop::Failed(Outcome::Withdrawn, reason))
+        Err(Outcome::NotConnected(format!(
+            "it has not connected to {}",
+            offered.join(" or ")
+        )))
     }
 
     /// Adds an address to the nsqd's list. Returns whether a session has followed, and withdraws the address otherwise.
-    async fn offer(&self, client: &E::Client, address: &str) -> Result<bool, Stop> {
-        // A stopping member waits for this lock, so that it leaves no address behind.
+    async fn offer(
+        &self,
+        client: &E::Client,
+        address: &String,
+        list: &[String],
+    ) -> Result<bool, Outcome> {
+        let candidates = &self.repair.candidates;
+        // A stopping member waits for this lock, so that it leaves no unused address behind.
         let _change = self.repair.changes.read().await;
-        if !self
-            .repair
-            .environment
-            .confirm_registry(CONFIRM_TIMEOUT)
-            .await
-            || self.is_stopping()
-        {
-            return Err(Stop::NotNeeded(Outcome::Unconfirmed));
+        let at = self.confirm_is_needed().await?;
+        if !list.contains(address) {
+            let addition = Addition {
+                address: address.clone(),
+                earlier_list: list.to_vec(),
+                start_time: self.repair.environment.start_time(client),
+                at,
+                withdrawn_at: None,
+            };
+            candidates.lock().record_addition(&self.id, addition);
         }
-        self.check_is_stranded()?;
-        match add_lookupds(client, &[address.into()], self.wait_for_session()).await {
+        match add_lookupds(
+            client,
+            std::slice::from_ref(address),
+            self.wait_for_session(),
+        )
+        .await
+        {
             Ok(_) => Ok(true),
-            Err(AdditionError::NotSent(error)) => Err(error.into()),
+            Err(AdditionError::NotSent(error)) => {
+                candidates.lock().forget_addition(&self.id);
+                Err(error.into())
+            }
             Err(AdditionError::NotConnected((), Ok(()))) => Ok(false),
             Err(AdditionError::NotConnected((), Err(error))) => {
-                // Unlike the other failures, this one needs an operator each time.
-                tracing::warn!(
-                    nsqd = self.attempt.target.nsqd.address(),
-                    address,
-                    %error,
-                    "cannot withdraw an address that an nsqd has not connected to; restart the nsqd if it is slow"
-                );
-                Err(Stop::Failed(
-                    Outcome::Withdrawn,
-                    format!("it has not connected to {address}"),
-                ))
+                // The next attempt withdraws the address.
+                self.set_withdrawn(false);
+                Err(Outcome::NotConnected(format!(
+                    "it has not connected to {address}, which cannot be withdrawn: {error}"
+                )))
             }
         }
     }
 
     async fn wait_for_session(&self) -> Result<(), ()> {
         let deadline = Instant::now() + SESSION_TIMEOUT;
-        while !self.has_session() {
+        let environment = &self.repair.environment;
+        while environment.read_owner(|owner, _| owner.last_ping(&self.id).is_none()) {
             if Instant::now() >= deadline || self.is_stopping() {
+                // The nsqd may yet connect, and then close that session at once.
+                self.set_withdrawn(true);
                 return Err(());
             }
             sleep(SESSION_POLL_INTERVAL).await;
@@ -169,49 +205,103 @@ impl<E: Environment> Adopter<'_, E> {
         Ok(())
     }
 
-    fn member(&self, id: MemberId) -> Option<&MemberStatus> {
-        self.members.iter().find(|member| member.id == id)
+    /// Removes the address that this process has added to the nsqd's list, if any.
+    async fn withdraw(&self, client: &E::Client) -> Result<(), Outcome> {
+        let Some(addition) = self.repair.candidates.lock().addition(&self.id) else {
+            return Ok(());
+        };
+        let list = client.lookupds().await?;
+        if addition.start_time != self.repair.environment.start_time(client)
+            || !list.contains(&addition.address)
+        {
+            self.repair.candidates.lock().forget_addition(&self.id);
+            return Ok(());
+        }
+        // `nsqds update` adds the other members, and its user counts on this one too.
+        let mut gained = list.clone();
+        gained.retain(|entry| *entry != addition.address && !addition.earlier_list.contains(entry));
+        let all = Vec::from_iter(&self.members);
+        let nsqd_ip = self.repair.environment.ip_of(client);
+        if list.len() == 1 || !gained.is_empty() && self.names_member(&gained, &all, nsqd_ip).await
+        {
+            return Err(Outcome::Kept);
+        }
+        self.confirm_is_needed().await?;
+        self.set_withdrawn(true);
+        let removed = remove_lookupds(client, std::slice::from_ref(&addition.address)).await;
+        removed.inspect_err(|_| self.set_withdrawn(false))?;
+        tracing::info!(
+            nsqd = self.nsqd,
+            address = addition.address,
+            "withdrew this member's address from an nsqd's lookupds"
+        );
+        Ok(())
     }
 
-    fn has_session(&self) -> bool {
-        let environment = &self.repair.environment;
-        environment.read_owner(|owner, _| owner.last_ping(&self.id).is_some())
+    fn set_withdrawn(&self, is_withdrawn: bool) {
+        let at = is_withdrawn.then(|| self.repair.now());
+        self.repair.candidates.lock().set_withdrawn(&self.id, at);
+    }
+
+    fn member(&self, id: MemberId) -> Option<&MemberStatus> {
+        self.members.iter().find(|member| member.id == id)
     }
 
     fn is_stopping(&self) -> bool {
         self.repair.scheduler.lock().is_stopping()
     }
 
-    /// Reads the registry too, because the last scan can be a second old.
-    fn check_is_stranded(&self) -> Result<(), Stop> {
-        let has_present_member = self.repair.environment.read_registry(|db| {
-            let attached = db.attachment_rows(&self.id).map(|row| row.member);
-            let mut members = attached.chain(self.attempt.own_members.iter().copied());
-            members.any(|id| {
-                db.member(id)
-                    .is_some_and(|row| row.away.is_none() && !row.removed)
-            })
-        });
-        let is_waiting = self
-            .repair
-            .candidates
-            .lock()
-            .is_waiting(self.repair.now(), &self.id);
-        if has_present_member == Some(false) && is_waiting {
-            Ok(())
-        } else {
-            Err(Stop::NotNeeded(Outcome::HasMember))
-        }
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> Result<T, Outcome> {
+        self.repair
+            .environment
+            .read_registry(query)
+            .ok_or(Outcome::Postponed)
     }
 
-    /// A source address means something only at the member that has seen it.
-    async fn locate(&self) -> Target {
-        let mut target = self.attempt.target.clone();
-        if let Ok(mut source) = target.nsqd.remote_address.parse::<SocketAddr>() {
+    /// Like [`check_is_needed`](Self::check_is_needed), with a registry that a quorum has confirmed.
+    async fn confirm_is_needed(&self) -> Result<UnixMillis, Outcome> {
+        if !self
+            .repair
+            .environment
+            .confirm_registry(CONFIRM_TIMEOUT)
+            .await
+            || self.is_stopping()
+        {
+            return Err(Outcome::Postponed);
+        }
+        self.check_is_needed()
+    }
+
+    /// Reads the registry again, because the last scan can be seconds old. Returns the cluster's time.
+    fn check_is_needed(&self) -> Result<UnixMillis, Outcome> {
+        let (_, now) = self
+            .repair
+            .environment
+            .member_and_time()
+            .ok_or(Outcome::Postponed)?;
+        let is_needed = self.read(|db| match self.goal {
+            Goal::Adopt => db
+                .stranded_since(&self.id)
+                .is_some_and(|since| now.saturating_sub(since) >= to_millis(ADOPTION_DELAY)),
+            Goal::Withdraw => db.is_listed_without(self.this_member, &self.id),
+        })?;
+        is_needed.then_some(now).ok_or(Outcome::Postponed)
+    }
+
+    /// Finds the nsqd as this member has seen it, or else as the last other member has.
+    async fn locate(&self) -> Result<Target, Outcome> {
+        let found = self.read(|db| {
+            let rows = db.attachment_rows(&self.id);
+            let row = rows.max_by_key(|row| (row.member == self.this_member, row.at))?;
+            Some((row.member, Target::for_adoption(&self.id, row)))
+        })?;
+        let (seen_by, mut target) = found.ok_or(Outcome::Postponed)?;
+        // A source address means something only at the member that has seen it.
+        if let Ok(mut source) = target.nsqd.remote_address.parse::<SocketAddr>()
+            && seen_by != self.this_member
+        {
             // A slow resolver must delay no other nsqd.
-            let member = self
-                .member(self.attempt.seen_by)
-                .filter(|_| is_loopback(source.ip()));
+            let member = self.member(seen_by).filter(|_| is_loopback(source.ip()));
             let machine = self.resolve(member.map_or("", |it| &it.peer_address)).await;
             source.set_ip(translate_source(
                 source.ip(),
@@ -219,26 +309,31 @@ impl<E: Environment> Adopter<'_, E> {
             ));
             target.nsqd.remote_address = source.to_string();
         }
-        target
+        Ok(target)
     }
 
-    /// Otherwise, the nsqd uses a load balancer or a tunnel, or belongs to another installation by now.
-    async fn names_own_member(&self, list: &[String], nsqd_ip: IpAddr) -> bool {
-        let own = self.members.iter().filter(|member| {
-            self.attempt.own_members.contains(&member.id) && is_replaceable(member, &self.members)
-        });
-        let addresses = Vec::from_iter(own.flat_map(v1_addresses));
-        if list
+    /// Whether an entry leads straight to one of these members, and not to a load balancer, a tunnel or another installation.
+    async fn names_member(
+        &self,
+        list: &[String],
+        members: &[&MemberStatus],
+        nsqd_ip: IpAddr,
+    ) -> bool {
+        let direct = members
             .iter()
-            .any(|entry| addresses.iter().any(|own| is_same_name(entry, own)))
-        {
+            .filter(|member| !is_behind_balancer(member, &self.members));
+        let resolvable = &list[..list.len().min(MAX_RESOLVED_ENTRIES)];
+        let addresses =
+            Vec::from_iter(direct.flat_map(|member| possible_addresses(member, resolvable)));
+        let is_named = |entry: &String| addresses.iter().any(|own| is_same_name(entry, own));
+        if list.iter().any(is_named) {
             return true;
         }
         let mut resolved = Vec::new();
         for address in &addresses {
             resolved.extend(self.resolve(address).await);
         }
-        for entry in list.iter().take(MAX_RESOLVED_ENTRIES) {
+        for entry in resolvable {
             if leads_to(&self.resolve(entry).await, &resolved, nsqd_ip) {
                 return true;
             }

@@ -1,77 +1,59 @@
-//! Decides when this member tries to adopt which nsqd, and remembers the nsqds that any member has adopted. PURE.
-//!
-//! The *own* members of an nsqd are those that it had when it became stranded. The registry does not record adoptions, so
-//! every member infers them. It must remember them, because the nsqd's restart undoes an adoption, and the adopter then
-//! removes the nsqd from the registry.
+//! Decides when this member tries to adopt which nsqd, and when it withdraws. PURE.
 //!
 //! | the nsqd | this member |
 //! |---|---|
-//! | is stranded at a member that this process has met, and that is behind no load balancer | tries it after 45 s, and 15 s later for each member whose turn comes first |
-//! | cannot be reached, or its list names no absent member | tries it again after 45 s |
+//! | is stranded | tries it once its members have been away for 45 s, and 15 s later for each member whose turn comes first |
+//! | has this member's address, and a newer session at another present member | withdraws the address after a second |
+//! | the same, but that session is older than the adoption | withdraws after 65 s, because the session may be half-open |
+//! | cannot be reached, or its list names no absent member | doubles the time that it has waited, by 45 s at most |
 //! | has not connected to an address that was added | waits twice as long each time, and gives up after eight times |
-//! | gets one new member after those 45 s, or a further one later | takes it for adopted, unless it knows better |
-//! | gets members in any other way, or connects to several at once | forgets it, because it has found them by itself |
-//! | leaves the registry before an adoption | forgets it |
-//! | loses its adopter | treats it as stranded again. After 100 s without a sign that it runs, it no longer reports it. |
-//! | has an own member that is back | forgets it once no adopter has had it for 30 s |
-//! | has only own members that were removed | forgets it, because their addresses may go to another installation |
+//! | has got further members in its list | leaves its address, unless those are withdrawn within two minutes |
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::nsqd::repair::scheduler::{Target, Time};
+use crate::nsqd::repair::scheduler::Time;
 
 /// Longer than a member's restart and its nsqds' reconnection, which must change no list.
-const ADOPTION_DELAY: Duration = Duration::from_secs(45);
+pub(super) const ADOPTION_DELAY: Duration = Duration::from_secs(45);
 
 /// Long enough to try both addresses of a member.
 const TURN_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How much later than another member this one may notice that an nsqd is stranded.
-const MAX_OBSERVATION_DELAY: Duration = Duration::from_secs(5);
-
 /// A member that returns with the quorum needs a moment to be recorded as present.
 const QUORUM_RETURN_DELAY: Duration = Duration::from_secs(10);
 
-/// Until a restarted nsqd's first PING, its close at the adopter may count, so the death of its own member would remove it
-/// from the registry. That member also counts as present for some more seconds.
-const FORGET_DELAY: Duration = Duration::from_secs(30);
+/// The other member needs a moment to commit the nsqd's channels.
+const WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
 
-/// An nsqd connects to all its lookupds within this time.
-const MAX_GREETING_MS: UnixMillis = 10_000;
+/// By then, TCP keepalive has ended a session that its nsqd has given up.
+const HALF_OPEN_TIMEOUT: Duration = Duration::from_secs(65);
 
-/// By then, a restarted nsqd has normally been adopted again. One that has not responded has probably stopped for good, which
-/// must raise no alert.
-const LOST_REPORT_TIMEOUT: Duration = Duration::from_secs(100);
+/// By then, a later adopter has withdrawn its address. Members that are still in the list are the operator's choice.
+const LATER_ADOPTER_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How late an nsqd may act on a changed list. Each of its queued notifications can wait a second for a dead member.
+const LIST_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Each withdrawn address has delayed the nsqd's commands for some seconds. The last attempt comes after about three hours.
-const MAX_WITHDRAWALS: u32 = 8;
+const MAX_FAILED_OFFERS: u32 = 8;
 
-/// Further nsqds stay stranded. A candidate takes about as much memory as its attachment in the registry.
-const MAX_CANDIDATES: usize = 50_000;
-
-/// The members, as this member sees them.
-#[derive(Debug, Default)]
+/// The cluster, as this member sees it.
+#[derive(Debug)]
 pub(super) struct ClusterView {
     pub(super) this_member: MemberId,
-    /// Whether the registry is known to be current.
-    pub(super) has_quorum: bool,
+    /// Whether the registry is known to be current, and not a copy.
+    pub(super) is_current: bool,
     /// In order.
     pub(super) present: Vec<MemberId>,
-    pub(super) away: Vec<MemberId>,
-    /// Those whose nsqds this member may adopt.
-    pub(super) replaceable: Vec<MemberId>,
+    pub(super) time: UnixMillis,
 }
 
 impl ClusterView {
-    /// Whether the member has not been removed.
-    fn has_member(&self, member: &MemberId) -> bool {
-        self.present.contains(member) || self.away.contains(member)
-    }
-
     /// How long this member leaves an nsqd to the others. The order differs by nsqd, which spreads them over the members.
     fn turn_delay(&self, id: &ProducerId) -> Duration {
         let hash = xxh3_64_with_seed(id.broadcast_address.as_bytes(), id.tcp_port.cast_unsigned());
@@ -83,131 +65,159 @@ impl ClusterView {
     }
 }
 
-/// What the registry has about an nsqd.
-#[derive(Debug)]
-pub(super) struct Attachments {
-    /// Each member, with the start of its last session.
-    pub(super) members: BTreeMap<MemberId, UnixMillis>,
-    /// The nsqd as its last session has described it, with the member of that session.
-    pub(super) newest: Option<(MemberId, Target)>,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Adopt,
+    Withdraw,
 }
 
-/// The order to try an nsqd. It must end with [`Candidates::finish`].
-#[derive(Debug, Clone)]
+/// The order to visit an nsqd. It must end with [`Candidates::finish`].
+#[derive(Debug)]
 pub(super) struct Attempt {
-    pub(super) target: Target,
+    pub(super) id: ProducerId,
+    pub(super) goal: Goal,
     pub(super) this_member: MemberId,
-    /// The member that has seen the source address in `target`.
-    pub(super) seen_by: MemberId,
-    pub(super) own_members: Vec<MemberId>,
 }
 
 /// How an attempt has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The nsqd has connected to this member.
-    Adopted,
-    /// The nsqd has got a member meanwhile.
-    HasMember,
-    /// No quorum has confirmed that the nsqd is stranded.
-    Unconfirmed,
-    /// Its list names no member that is away.
-    OtherLookupds,
-    /// The attempt has failed otherwise before it changed the list.
-    Unchanged,
-    /// The nsqd has not connected to the address that was added.
-    Withdrawn,
+    /// It has reached its goal.
+    Done,
+    /// A quorum has not confirmed that the attempt is needed and safe.
+    Postponed,
+    /// It has failed for this reason, and has added nothing.
+    Failed(String),
+    /// The nsqd has not connected to an address that was added, as this text says.
+    NotConnected(String),
+    /// The address stays, because the list has got further members.
+    Kept,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Status {
-    /// The registry has it only at members that are away.
-    Stranded,
-    /// It was adopted, but the registry no longer has it.
-    Lost,
-    /// The same, and it has probably stopped.
-    Gone,
-    Adopted,
-    /// It was adopted, and one of its own members is back.
-    Returned,
+/// An address that this process has added to an nsqd's list.
+#[derive(Debug, Clone)]
+pub(super) struct Addition {
+    pub(super) address: String,
+    pub(super) earlier_list: Vec<String>,
+    /// Identifies the nsqd's process. The next one may have the address from its configuration.
+    pub(super) start_time: Option<i64>,
+    pub(super) at: UnixMillis,
+    pub(super) withdrawn_at: Option<Time>,
 }
 
+/// A period in which an nsqd needs a visit.
 #[derive(Debug)]
-struct Candidate {
-    attempt: Attempt,
-    adopters: BTreeSet<MemberId>,
-    /// When one of them last had the nsqd.
-    adopted_at: Option<Time>,
-    status: Status,
-    /// `None` while it has a present member.
-    wait: Option<Wait>,
+struct Wait {
+    goal: Goal,
+    since: Time,
+    due_at: Time,
+    failed_offers: u32,
+    has_failed: bool,
+    /// Whether the current scan has found that the visit is still needed.
+    is_observed: bool,
     /// Whether an attempt is queued or in progress.
     is_being_tried: bool,
 }
 
-/// A period in which an nsqd has no present member.
-#[derive(Debug)]
-struct Wait {
-    since: Time,
-    turn_delay: Duration,
-    due_at: Time,
-    withdrawals: u32,
-    /// How the last attempt has failed, if any has.
-    failure: Option<Outcome>,
+impl Wait {
+    fn start_if_due(
+        &mut self,
+        now: Time,
+        id: &ProducerId,
+        cluster: &ClusterView,
+    ) -> Option<Attempt> {
+        let is_due = self.due_at <= now && self.failed_offers < MAX_FAILED_OFFERS;
+        (is_due && !std::mem::replace(&mut self.is_being_tried, true)).then(|| Attempt {
+            id: id.clone(),
+            goal: self.goal,
+            this_member: cluster.this_member,
+        })
+    }
 }
 
-/// The nsqds that are stranded or adopted.
+/// The nsqds that are stranded, or that have this member's address. The registry has them all, which bounds their number.
 #[derive(Debug, Default)]
 pub(in crate::nsqd::repair) struct Candidates {
-    nsqds: BTreeMap<ProducerId, Candidate>,
+    waits: BTreeMap<ProducerId, Wait>,
+    additions: BTreeMap<ProducerId, Addition>,
     due: VecDeque<Attempt>,
 }
 
 impl Candidates {
-    /// In order.
-    pub(super) fn ids(&self) -> Vec<ProducerId> {
-        self.nsqds.keys().cloned().collect()
+    /// Forgets the nsqds that the last scan has not observed. Returns those that have this member's address.
+    pub(super) fn begin_scan(&mut self, now: Time) -> Vec<ProducerId> {
+        self.waits
+            .retain(|_, wait| std::mem::take(&mut wait.is_observed) || wait.is_being_tried);
+        self.additions.retain(|_, it| {
+            it.withdrawn_at
+                .is_none_or(|at| now < at + LIST_CHANGE_TIMEOUT)
+        });
+        let kept = self
+            .additions
+            .iter()
+            .filter(|(_, it)| it.withdrawn_at.is_none());
+        kept.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Each nsqd with its status and its own members.
-    pub(super) fn statuses(
-        &self,
-    ) -> impl Iterator<Item = (&ProducerId, Status, impl Iterator<Item = MemberId>)> {
-        let nsqds = self.nsqds.iter();
-        nsqds.map(|(id, nsqd)| (id, nsqd.status, nsqd.attempt.own_members.iter().copied()))
-    }
-
-    /// Handles what the registry has about an nsqd that is known here, or was found to be stranded.
-    pub(super) fn observe(
+    /// Handles an nsqd whose last member became away at `since`.
+    pub(super) fn observe_stranded(
         &mut self,
         now: Time,
-        id: ProducerId,
-        attachments: Attachments,
+        id: &ProducerId,
+        since: UnixMillis,
         cluster: &ClusterView,
     ) {
-        let has_room = self.nsqds.len() < MAX_CANDIDATES;
-        let new = || Candidate::new(&attachments, cluster).filter(|_| has_room);
-        let Some(mut nsqd) = self.nsqds.remove(&id).or_else(new) else {
-            return;
-        };
-        let Some(status) = nsqd.next_status(now, &attachments.members, cluster) else {
-            return;
-        };
-        nsqd.status = status;
-        if let Some(newest) = attachments.newest {
-            (nsqd.attempt.seen_by, nsqd.attempt.target) = newest;
+        let stranded_for = Duration::from_millis(cluster.time.saturating_sub(since));
+        let remaining = ADOPTION_DELAY.saturating_sub(stranded_for);
+        let turn_delay = cluster.turn_delay(id);
+        let wait = self.wait_for(now, id, Goal::Adopt, remaining + turn_delay);
+        if !cluster.is_current || !cluster.present.contains(&cluster.this_member) {
+            wait.due_at = wait.due_at.max(now + QUORUM_RETURN_DELAY + turn_delay);
         }
-        if matches!(status, Status::Adopted | Status::Returned) {
-            nsqd.wait = None;
+        if remaining.is_zero() {
+            let attempt = wait.start_if_due(now, id, cluster);
+            self.due.extend(attempt);
+        }
+    }
+
+    /// Handles an adopted nsqd whose newest session at another present member began at `at`.
+    pub(super) fn observe_returned(
+        &mut self,
+        now: Time,
+        id: &ProducerId,
+        at: UnixMillis,
+        cluster: &ClusterView,
+    ) {
+        let is_new = self.additions.get(id).is_some_and(|it| it.at < at);
+        let delay = if is_new {
+            WITHDRAWAL_DELAY
         } else {
-            let wait = nsqd
-                .wait
-                .get_or_insert_with(|| Wait::new(now, cluster.turn_delay(&id)));
-            if wait.is_due(now, cluster) && !std::mem::replace(&mut nsqd.is_being_tried, true) {
-                self.due.push_back(nsqd.attempt.clone());
-            }
+            HALF_OPEN_TIMEOUT
+        };
+        let wait = self.wait_for(now, id, Goal::Withdraw, Duration::ZERO);
+        if now >= wait.since + delay {
+            let attempt = wait.start_if_due(now, id, cluster);
+            self.due.extend(attempt);
         }
-        self.nsqds.insert(id, nsqd);
+    }
+
+    /// Continues the wait for this goal, or begins one that is due after `delay`.
+    fn wait_for(&mut self, now: Time, id: &ProducerId, goal: Goal, delay: Duration) -> &mut Wait {
+        let new = || Wait {
+            goal,
+            since: now,
+            due_at: now + delay,
+            failed_offers: 0,
+            has_failed: false,
+            is_observed: false,
+            is_being_tried: false,
+        };
+        let wait = self.waits.entry(id.clone()).or_insert_with(new);
+        if wait.goal != goal && !wait.is_being_tried {
+            *wait = new();
+        }
+        wait.is_observed = true;
+        wait
     }
 
     pub(super) fn has_due(&self) -> bool {
@@ -218,141 +228,57 @@ impl Candidates {
         self.due.pop_front()
     }
 
-    /// Whether an nsqd is still to be adopted, as of the last observation.
-    pub(super) fn is_waiting(&self, now: Time, id: &ProducerId) -> bool {
-        let wait = self.nsqds.get(id).and_then(|nsqd| nsqd.wait.as_ref());
-        wait.is_some_and(|wait| wait.due_at <= now)
-    }
-
-    /// Returns whether this is the first failure since the nsqd has lost its members.
-    pub(super) fn finish(&mut self, now: Time, id: &ProducerId, outcome: Outcome) -> bool {
-        let Some(nsqd) = self.nsqds.get_mut(id) else {
+    /// Returns whether this is the first failure since the nsqd has needed the visit.
+    pub(super) fn finish(&mut self, now: Time, id: &ProducerId, outcome: &Outcome) -> bool {
+        let Some(wait) = self.waits.get_mut(id) else {
             return false;
         };
-        nsqd.is_being_tried = false;
-        // The nsqd can restart before the next observation has shown the adoption.
-        if outcome == Outcome::Adopted {
-            nsqd.adopters.insert(nsqd.attempt.this_member);
-        }
-        let Some(wait) = &mut nsqd.wait else {
-            return false;
-        };
-        wait.withdrawals += u32::from(outcome == Outcome::Withdrawn);
-        let delay = match outcome {
-            Outcome::Unconfirmed => QUORUM_RETURN_DELAY + wait.turn_delay,
-            Outcome::Withdrawn => ADOPTION_DELAY * (1 << wait.withdrawals),
-            Outcome::Adopted | Outcome::HasMember | Outcome::OtherLookupds | Outcome::Unchanged => {
-                ADOPTION_DELAY
+        let waited = now - wait.since;
+        wait.is_being_tried = false;
+        wait.due_at = wait.due_at.max(now + waited.min(ADOPTION_DELAY));
+        match outcome {
+            Outcome::Done => drop(self.waits.remove(id)),
+            Outcome::Kept if waited >= LATER_ADOPTER_TIMEOUT => self.forget_addition(id),
+            Outcome::Kept | Outcome::Postponed => {}
+            Outcome::Failed(_) => return !std::mem::replace(&mut wait.has_failed, true),
+            Outcome::NotConnected(_) => {
+                wait.failed_offers += 1;
+                wait.due_at = now + ADOPTION_DELAY * (1 << wait.failed_offers);
+                return !std::mem::replace(&mut wait.has_failed, true);
             }
-        };
-        wait.due_at = wait.due_at.max(now + delay);
-        matches!(
-            outcome,
-            Outcome::OtherLookupds | Outcome::Unchanged | Outcome::Withdrawn
-        ) && wait.failure.replace(outcome).is_none()
+        }
+        false
     }
 }
 
-impl Candidate {
-    /// Returns `None` unless the nsqd is stranded, and may be adopted.
-    fn new(attachments: &Attachments, cluster: &ClusterView) -> Option<Candidate> {
-        let (seen_by, target) = attachments.newest.clone()?;
-        let members = || attachments.members.keys();
-        let is_candidate = members().any(|member| cluster.replaceable.contains(member))
-            && !members().any(|member| cluster.present.contains(member));
-        is_candidate.then(|| Candidate {
-            attempt: Attempt {
-                target,
-                this_member: cluster.this_member,
-                seen_by,
-                own_members: members().copied().collect(),
-            },
-            adopters: BTreeSet::new(),
-            adopted_at: None,
-            status: Status::Stranded,
-            wait: None,
-            is_being_tried: false,
-        })
+/// The additions.
+impl Candidates {
+    pub(super) fn record_addition(&mut self, id: &ProducerId, addition: Addition) {
+        self.additions.insert(id.clone(), addition);
     }
 
-    /// Returns `None` if the nsqd is to be forgotten.
-    fn next_status(
-        &mut self,
-        now: Time,
-        attached: &BTreeMap<MemberId, UnixMillis>,
-        cluster: &ClusterView,
-    ) -> Option<Status> {
-        self.attempt
-            .own_members
-            .retain(|member| cluster.has_member(member));
-        let mut others = attached.clone();
-        others.retain(|id, _| cluster.has_member(id) && !self.attempt.own_members.contains(id));
-        if self.attempt.own_members.is_empty() || !self.are_adopters(now, &others) {
-            return None;
-        }
-        self.adopters.extend(others.keys());
-        self.adopted_at = self.adopted_at.max((!others.is_empty()).then_some(now));
-        let is_present = |member: &MemberId| cluster.present.contains(member);
-        if self.attempt.own_members.iter().any(is_present) {
-            // The adopter's address stays in the list, and is needed again if that member fails once more.
-            (now < self.adopted_at? + FORGET_DELAY).then_some(Status::Returned)
-        } else if others.keys().any(is_present) {
-            Some(Status::Adopted)
-        } else if attached.is_empty() {
-            self.status_outside_registry(now)
-        } else {
-            Some(Status::Stranded)
+    /// The address that an nsqd may still have from this process.
+    pub(super) fn addition(&self, id: &ProducerId) -> Option<Addition> {
+        self.additions
+            .get(id)
+            .filter(|it| it.withdrawn_at.is_none())
+            .cloned()
+    }
+
+    /// Records that a withdrawal begins, or with `None`, that it has failed.
+    pub(super) fn set_withdrawn(&mut self, id: &ProducerId, at: Option<Time>) {
+        if let Some(addition) = self.additions.get_mut(id) {
+            addition.withdrawn_at = at;
         }
     }
 
-    /// Whether the nsqd has these sessions only because its list was changed while it ran.
-    fn are_adopters(&self, now: Time, sessions: &BTreeMap<MemberId, UnixMillis>) -> bool {
-        let starts = || sessions.values().copied();
-        let spread = starts().max().unwrap_or(0) - starts().min().unwrap_or(0);
-        match Vec::from_iter(sessions.keys())[..] {
-            [] => true,
-            [member] if self.adopters.contains(member) => true,
-            [member] => self.wait.as_ref().is_some_and(|wait| {
-                now + MAX_OBSERVATION_DELAY >= wait.since + ADOPTION_DELAY
-                    && wait.failure != Some(Outcome::OtherLookupds)
-                    && (*member != self.attempt.this_member || self.is_being_tried)
-            }),
-            // The later ones come from further adoptions, or from `nsqds update`.
-            _ => spread > MAX_GREETING_MS && !self.adopters.is_empty(),
-        }
+    pub(super) fn forget_addition(&mut self, id: &ProducerId) {
+        self.additions.remove(id);
     }
 
-    fn status_outside_registry(&self, now: Time) -> Option<Status> {
-        let Some(wait) = &self.wait else {
-            return Some(Status::Lost);
-        };
-        // If the nsqd connects just as an address is withdrawn, the close of that session removes it from the registry.
-        let was_changed = !self.adopters.is_empty() || self.is_being_tried || wait.withdrawals > 0;
-        match wait.failure {
-            _ if !was_changed => None,
-            Some(Outcome::OtherLookupds) => None,
-            Some(Outcome::Withdrawn) => Some(Status::Lost),
-            _ if now < wait.since + LOST_REPORT_TIMEOUT => Some(Status::Lost),
-            _ => Some(Status::Gone),
-        }
-    }
-}
-
-impl Wait {
-    fn new(now: Time, turn_delay: Duration) -> Wait {
-        Wait {
-            since: now,
-            turn_delay,
-            due_at: now + ADOPTION_DELAY + turn_delay,
-            withdrawals: 0,
-            failure: None,
-        }
-    }
-
-    fn is_due(&mut self, now: Time, cluster: &ClusterView) -> bool {
-        if !cluster.has_quorum || !cluster.present.contains(&cluster.this_member) {
-            self.due_at = self.due_at.max(now + QUORUM_RETURN_DELAY + self.turn_delay);
-        }
-        self.due_at <= now && self.withdrawals < MAX_WITHDRAWALS
+    /// What the nsqd's close would mean now; `None` if this member has not changed its list.
+    pub(super) fn close_of(&self, id: &ProducerId) -> Option<Close> {
+        let withdrawn_at = self.additions.get(id)?.withdrawn_at;
+        Some(withdrawn_at.map_or(Close::Adopted, |_| Close::Withdrawn))
     }
 }

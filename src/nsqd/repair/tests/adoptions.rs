@@ -1,165 +1,366 @@
-//! Checks in seeded histories that a stranded nsqd is adopted in time, and that no other list of lookupds changes.
+//! Checks in seeded histories what is promised about nsqds whose member fails.
 //!
-//! The simulated nsqds check each change of their lists: a member removes only an address that it has just added, and adds
-//! none while one of the nsqd's members is present.
+//! - An nsqd that ran when its member failed is listed or named, alike at every member, until that member is back.
+//! - It has a member again in time, if it runs and a member can adopt it. Neither that nor the withdrawal unlists it.
+//! - If it returns with an empty disk after a member has seen it stop, no channel misses a message.
+//! - A stopped nsqd with all members is never named.
+//! - A member that keeps running leaves no address behind.
+//!
+//! The simulated nsqds check each change of their lists: a member removes only an address that its process has added to that
+//! process of the nsqd, and adds none while one of the nsqd's members is present.
 
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::Stranded;
+use raftlookupd_raft::storage::registry::db::{Stranded, StrandedScan};
+use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 use tokio::time::Instant;
 
 use super::cluster::{MEMBERS, member_ip, v1_address};
 use super::histories::for_each_seed;
 use super::nsqd::{Fault, producer_id};
-use super::world::World;
+use super::world::{State, World};
 
-/// The time within which an nsqd must have a member, from its start or from the loss of its last one.
+/// The time within which an nsqd must have a member, from the last event that concerns it.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(100);
 
-const FOREVER: Duration = Duration::from_secs(10_000);
+/// A member waits this long after an offer that the nsqd has missed, and twice as long after each further one.
+const FIRST_BACKOFF: Duration = Duration::from_secs(90);
 
-/// Starts an nsqd with this one lookupd, which leads to this member.
-fn start_nsqd(world: &World, lookupd: &str, member: usize) -> usize {
+/// Between its connection and the end of its repair, an nsqd is neither listed nor named.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) const FOREVER: Duration = Duration::from_secs(10_000);
+
+/// The first nsqds each have another member, and nothing ever happens to them.
+const QUIET_NSQDS: usize = MEMBERS;
+
+pub(super) fn start_world(seed: u64) -> World {
+    World::start(seed, "orders/billing orders/audit")
+}
+
+/// Starts an nsqd with these lookupds.
+pub(super) fn add_nsqd(world: &World, lookupds: &[String]) -> usize {
     let nsqd = world.add_nsqd(Fault::None);
-    world.state().nsqds[nsqd].create_topic("orders", &["billing"]);
-    world.state().nsqds[nsqd].lookupds = vec![lookupd.into()];
-    world.connect_to(nsqd, member);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
+    world.start_nsqd(nsqd, lookupds);
     nsqd
 }
 
-/// Starts a cluster with an nsqd that knows only the first member, and kills that member.
-async fn strand_nsqd() -> (World, usize) {
-    let world = World::start(0, "");
-    let nsqd = start_nsqd(&world, &v1_address(0), 0);
-    world.run_for(5_000).await;
-    world.restart_member(0, Duration::from_secs(400)).await;
-    (world, nsqd)
+pub(super) fn all_members() -> Vec<String> {
+    (0..MEMBERS).map(v1_address).collect()
 }
 
-/// Restarts an nsqd with the lookupds of its configuration.
-fn restart_nsqd(world: &World, nsqd: usize, lookupds: &[String]) {
-    (0..MEMBERS).for_each(|member| world.disconnect(nsqd, member));
-    let mut state = world.state();
-    state.nsqds[nsqd].restart();
-    state.nsqds[nsqd].lookupds = lookupds.to_vec();
-    state.nsqds[nsqd].added_lookupds.clear();
-    drop(state);
-    world.dial_lookupds(nsqd);
+/// A member's name, and its IP address.
+pub(super) fn addresses_of(member: usize) -> [String; 2] {
+    [v1_address(member), format!("{}:4160", member_ip(member))]
 }
 
-fn has_member(world: &World, nsqd: usize) -> bool {
+pub(super) fn has_member(world: &World, nsqd: usize) -> bool {
     let registry = &world.state().cluster.log.registry;
     !registry.members_of(&producer_id(nsqd)).is_empty()
 }
 
-fn count_requests(world: &World, nsqd: usize, request: &str) -> usize {
+pub(super) fn count_requests(world: &World, nsqd: usize, request: &str) -> usize {
     let requests = &world.state().nsqds[nsqd].requests;
     requests.iter().filter(|it| it.contains(request)).count()
 }
 
-/// How many nsqds each surviving member reports as adopted, and as hidden although the registry lacks them.
-fn reports(world: &World) -> [(usize, usize); 2] {
-    [1, 2].map(|member| {
-        let mut stranded = Stranded::default();
-        let adopted = world.repair(member).report_adoptions(&mut stranded);
-        (adopted.count, stranded.hidden.count)
-    })
+/// What `status` reports at each member with a quorum.
+pub(super) fn reports(state: &State) -> Vec<(usize, Stranded)> {
+    let nodes = state.cluster.nodes.iter().enumerate();
+    let current = nodes.filter(|(_, node)| node.has_quorum() && !node.is_removed);
+    let scan = |db| StrandedScan::default().step(db, state.cluster.query_context());
+    current
+        .map(|(index, node)| (index, scan(node.member.db.as_ref().unwrap()).unwrap()))
+        .collect()
+}
+
+fn names(report: &Stranded, nsqd: usize) -> bool {
+    let mut named = report.listed.examples.iter().chain(&report.hidden.examples);
+    named.any(|id| *id == producer_id(nsqd))
 }
 
 /// An nsqd whose configuration has one member.
 struct Watched {
     index: usize,
-    lookupd: String,
-    /// The other members that it can connect to.
-    possible_adopters: Vec<usize>,
-    /// Those of them that have not restarted since it last lacked a member.
-    remembered_by: Vec<usize>,
-    /// `None` while the design accepts that it has no member.
-    had_member_at: Option<Instant>,
+    member: usize,
+    lookupds: Vec<String>,
+    /// When it was last listed or named; `None` outside the outages in which that is promised.
+    known_at: Option<Instant>,
+    /// When it last had a member, or something else has restarted the wait for one.
+    waits_since: Instant,
+    missed_offers: u32,
+    /// Whether it has a new IP address, which its member has not seen.
+    has_moved: bool,
+    /// Whether it has started with an empty disk while no member listed it, and no member has failed since.
+    must_miss_nothing: bool,
 }
 
 impl Watched {
     fn start(world: &World, member: usize, random: &mut Random) -> Watched {
-        let addresses = |member| [v1_address(member), format!("{}:4160", member_ip(member))];
-        let lookupd = addresses(member)[random.index(2)].clone();
-        let index = start_nsqd(world, &lookupd, member);
+        let lookupds = vec![addresses_of(member)[random.index(2)].clone()];
+        let index = add_nsqd(world, &lookupds);
         // It cannot resolve the name of a second member, and a firewall may keep it from the third.
-        let mut possible_adopters = vec![(member + 1) % MEMBERS, (member + 2) % MEMBERS];
         let unreachable = &mut world.state().nsqds[index].unreachable;
-        unreachable.insert(v1_address(possible_adopters[0]));
+        unreachable.insert(v1_address((member + 1) % MEMBERS));
         if random.percent_chance(50) {
-            unreachable.extend(possible_adopters.pop().into_iter().flat_map(addresses));
+            unreachable.extend(addresses_of((member + 2) % MEMBERS));
         }
         Watched {
             index,
-            lookupd,
-            remembered_by: possible_adopters.clone(),
-            possible_adopters,
-            had_member_at: Some(Instant::now()),
+            member,
+            lookupds,
+            known_at: None,
+            waits_since: Instant::now(),
+            missed_offers: 0,
+            has_moved: false,
+            must_miss_nothing: false,
         }
     }
 
-    fn restart(&mut self, world: &World) {
-        let was_adopted = world.state().nsqds[self.index].lookupds.len() > 1;
-        restart_nsqd(world, self.index, std::slice::from_ref(&self.lookupd));
-        // Members remember adoptions only in memory.
-        let is_forgotten = was_adopted && self.remembered_by.is_empty();
-        self.had_member_at = self
-            .had_member_at
-            .filter(|_| !is_forgotten)
-            .map(|_| Instant::now());
+    fn on_failure(&mut self, world: &World, member: usize) {
+        (self.waits_since, self.must_miss_nothing) = (Instant::now(), false);
+        let state = world.state();
+        let nsqd = &state.nsqds[self.index];
+        // An address that a restarted adopter has left keeps the nsqd from being stranded, which is an accepted limit.
+        let has_leftover = nsqd.lookupds.len() > self.lookupds.len() + nsqd.added_lookupds.len();
+        let recorded = state
+            .cluster
+            .log
+            .registry
+            .members_of(&producer_id(self.index));
+        let is_connected = nsqd.sessions[member].is_some()
+            && recorded.contains(&state.cluster.nodes[member].member.id);
+        if member == self.member && is_connected && !has_leftover {
+            self.known_at = Some(Instant::now());
+            (self.missed_offers, self.has_moved) = (0, false);
+        }
     }
 
-    fn check(&mut self, world: &World) {
-        if has_member(world, self.index) {
-            self.had_member_at = Some(Instant::now());
-        } else if let Some(at) = self.had_member_at {
-            self.remembered_by.clone_from(&self.possible_adopters);
-            let requests = &world.state().nsqds[self.index].requests;
+    async fn disturb(&mut self, world: &World, random: &mut Random) {
+        let index = self.index;
+        self.missed_offers += u32::from(!has_member(world, index));
+        self.waits_since = Instant::now();
+        let action = random.pick(&[
+            "restarts",
+            "restarts",
+            "restarts empty",
+            "restarts empty",
+            "is upgraded",
+            "moves",
+            "stops",
+            "is reset",
+            "is slow",
+        ]);
+        println!("nsqd {index} {action}");
+        match action {
+            "is reset" if world.state().nsqds[index].is_stopped => {}
+            "is reset" => world.state().nsqds[index].set_lookupds(&self.lookupds),
+            "is slow" => {
+                world.state().nsqds[index].list_delay =
+                    Duration::from_millis(random.between(4_000, 12_000));
+                self.missed_offers += 1;
+            }
+            "stops" => world.stop_nsqd(index),
+            _ => {
+                world.stop_nsqd(index);
+                world.run_for(random.pick(&[0, 1_000, 1_000, 3_000])).await;
+                let mut state = world.state();
+                let is_listed = (0..MEMBERS).any(|member| state.is_listed(member, index, "orders"));
+                let nsqd = &mut state.nsqds[index];
+                nsqd.list_delay = Duration::ZERO;
+                nsqd.version += u32::from(action == "is upgraded");
+                nsqd.moves += u8::from(action == "moves");
+                self.has_moved |= action == "moves";
+                self.must_miss_nothing = action == "restarts empty" && !is_listed;
+                if action == "restarts empty" {
+                    nsqd.topics.insert("orders".into(), Topic::default());
+                }
+                drop(state);
+                world.start_nsqd(index, &self.lookupds);
+            }
+        }
+    }
+
+    /// Whether some member can reach the nsqd, and has an address to offer that the nsqd can reach.
+    fn is_adoptable(&self, state: &State) -> bool {
+        let nsqd = &state.nsqds[self.index];
+        let can_adopt = |member: usize| {
+            let node = &state.cluster.nodes[member];
+            let offered = if node.met.contains(&self.member) {
+                2
+            } else {
+                1
+            };
+            let mut addresses = addresses_of(member).into_iter().take(offered);
+            node.has_quorum() && addresses.any(|it| !nsqd.unreachable.contains(&it))
+        };
+        !nsqd.is_stopped && !self.has_moved && (0..MEMBERS).any(can_adopt)
+    }
+
+    fn check(&mut self, world: &World, reports: &[(usize, Stranded)]) {
+        let has_member = has_member(world, self.index);
+        let state = world.state();
+        let (index, nsqd) = (self.index, &state.nsqds[self.index]);
+        let topic = &nsqd.topics["orders"];
+        assert!(
+            !self.must_miss_nothing || !topic.has_missed_messages("audit"),
+            "nsqd {index} has lost messages: {:?}",
+            nsqd.requests
+        );
+        if state.cluster.nodes[self.member].has_quorum() {
+            self.known_at = None;
+        }
+        let Some(known_at) = &mut self.known_at else {
+            return;
+        };
+        let is_known = |(member, report): &(usize, Stranded)| {
+            names(report, index) || state.is_listed(*member, index, "orders")
+        };
+        if reports.iter().all(is_known) {
+            *known_at = Instant::now();
+        }
+        assert!(
+            known_at.elapsed() < REPAIR_TIMEOUT,
+            "nsqd {index} is neither listed nor named: {:?}",
+            nsqd.requests
+        );
+        if has_member || !self.is_adoptable(&state) {
+            self.waits_since = Instant::now();
+        }
+        let timeout = ADOPTION_TIMEOUT + FIRST_BACKOFF * ((1 << self.missed_offers) - 1);
+        assert!(
+            self.waits_since.elapsed() < timeout,
+            "nsqd {index} is not adopted: {:?}",
+            nsqd.requests
+        );
+    }
+}
+
+struct History {
+    world: World,
+    random: Random,
+    watched: Vec<Watched>,
+    /// An nsqd with all members, which stops and starts.
+    connected: usize,
+}
+
+impl History {
+    async fn fail(&mut self, member: usize, seconds: u64, is_killed: bool) {
+        println!("member {member} fails for {seconds} s, killed: {is_killed}");
+        for nsqd in &mut self.watched {
+            nsqd.on_failure(&self.world, member);
+        }
+        if is_killed {
+            self.world
+                .restart_member(member, Duration::from_secs(seconds))
+                .await;
+        } else {
+            self.world.state().cluster.nodes[member].is_cut_off = true;
+        }
+    }
+
+    async fn run_outage(&mut self) {
+        let member = self.random.index(MEMBERS);
+        let (seconds, is_killed) = (
+            self.random.pick(&[10, 50, 65, 200, 200]),
+            self.random.percent_chance(75),
+        );
+        self.fail(member, seconds, is_killed).await;
+        for second in 0..seconds + self.random.pick(&[20, 35, 35]) {
+            if second == seconds {
+                self.world.state().cluster.nodes[member].is_cut_off = false;
+            }
+            match self.random.index(150) {
+                0 => {
+                    let other = (member + 1 + self.random.index(2)) % MEMBERS;
+                    self.fail(other, 1, true).await;
+                }
+                1..=3 => self.toggle_connected(),
+                4..=11 => {
+                    let index = QUIET_NSQDS + self.random.index(self.watched.len() - QUIET_NSQDS);
+                    self.watched[index]
+                        .disturb(&self.world, &mut self.random)
+                        .await;
+                }
+                _ => {}
+            }
+            self.run_second().await;
+        }
+    }
+
+    /// The nsqd stops only if a member can commit that, because otherwise it stays listed.
+    fn toggle_connected(&self) {
+        let is_stopped = self.world.state().nsqds[self.connected].is_stopped;
+        let is_seen = (0..MEMBERS).any(|member| {
+            let state = self.world.state();
+            state.cluster.nodes[member].has_quorum()
+                && state.nsqds[self.connected].sessions[member].is_some()
+        });
+        if is_stopped {
+            self.world.start_nsqd(self.connected, &all_members());
+        } else if is_seen {
+            self.world.stop_nsqd(self.connected);
+        }
+    }
+
+    async fn run_second(&mut self) {
+        self.world.run_for(1_000).await;
+        let reports = reports(&self.world.state());
+        for nsqd in &mut self.watched {
+            nsqd.check(&self.world, &reports);
+        }
+        let is_stopped = self.world.state().nsqds[self.connected].is_stopped;
+        for (member, report) in &reports {
+            assert_eq!(*report, reports[0].1, "member {member} names other nsqds");
             assert!(
-                at.elapsed() < ADOPTION_TIMEOUT,
-                "nsqd {}: {requests:?}",
-                self.index
+                !is_stopped || !names(report, self.connected),
+                "the nsqd with all members is named"
+            );
+        }
+    }
+}
+
+fn check_quiet_nsqds_are_listed(state: &State) {
+    for nsqd in 0..QUIET_NSQDS {
+        for member in (0..MEMBERS).filter(|it| state.cluster.nodes[*it].has_quorum()) {
+            assert!(
+                state.is_listed(member, nsqd, "orders"),
+                "member {member} has unlisted nsqd {nsqd}"
             );
         }
     }
 }
 
 #[test]
-fn a_running_nsqd_has_a_member_again_within_100_seconds() {
+fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
     for_each_seed(async |seed| {
-        let (world, mut random) = (World::start(seed, ""), Random::new(seed, 1));
+        let (world, mut random) = (start_world(seed), Random::new(seed, 1));
         world.state().cluster.commit_delay = Duration::from_millis(random.pick(&[0, 30, 400]));
-        let mut nsqds = [0, 0, 1, 2].map(|member| Watched::start(&world, member, &mut random));
-        let balanced = start_nsqd(&world, "balancer:4160", 0);
+        let watched = [0, 1, 2, 0, 1, 2].map(|member| Watched::start(&world, member, &mut random));
+        let connected = add_nsqd(&world, &all_members());
+        let balanced = add_nsqd(&world, &["balancer:4160".into()]);
+        world.connect_to(balanced, 0);
         world.run_for(5_000).await;
-        for _ in 0..3 {
-            let (member, downtime) = (random.index(MEMBERS), random.pick(&[10, 50, 65, 200]));
-            let is_killed = random.percent_chance(75);
-            println!("member {member} fails for {downtime} s, killed: {is_killed}");
-            if is_killed {
-                world
-                    .restart_member(member, Duration::from_secs(downtime))
-                    .await;
-                nsqds
-                    .iter_mut()
-                    .for_each(|nsqd| nsqd.remembered_by.retain(|it| *it != member));
-            }
-            for second in 0..downtime + 35 {
-                world.state().cluster.nodes[member].is_cut_off = !is_killed && second < downtime;
-                if random.percent_chance(2) {
-                    let nsqd = &mut nsqds[random.index(4)];
-                    println!("nsqd {} restarts after {second} s", nsqd.index);
-                    nsqd.restart(&world);
-                }
-                world.run_for(1_000).await;
-                nsqds.iter_mut().for_each(|nsqd| nsqd.check(&world));
-            }
+        world.state().invariant = check_quiet_nsqds_are_listed;
+        let mut history = History {
+            world: world.clone(),
+            random,
+            watched: watched.into(),
+            connected,
+        };
+        for _ in 0..2 {
+            history.run_outage().await;
         }
+        world.run_for(100_000).await;
         assert_eq!(count_requests(&world, balanced, "put lookupds"), 0);
-        for nsqd in &world.state().nsqds {
-            assert!(nsqd.added_lookupds.is_empty(), "{:?}", nsqd.lookupds);
+        for (index, nsqd) in world.state().nsqds.iter().enumerate() {
+            assert!(
+                nsqd.added_lookupds.is_empty(),
+                "nsqd {index} keeps {:?}",
+                nsqd.lookupds
+            );
         }
         world.end();
     });
@@ -168,8 +369,8 @@ fn a_running_nsqd_has_a_member_again_within_100_seconds() {
 #[test]
 fn neither_a_rolling_restart_nor_a_copy_asks_an_nsqd_for_its_list() {
     for_each_seed(async |seed| {
-        let (world, mut random) = (World::start(seed, ""), Random::new(seed, 1));
-        (0..MEMBERS).for_each(|member| _ = start_nsqd(&world, &v1_address(member), member));
+        let (world, mut random) = (start_world(seed), Random::new(seed, 1));
+        (0..MEMBERS).for_each(|member| _ = add_nsqd(&world, &[v1_address(member)]));
         world.run_for(5_000).await;
         for member in 0..MEMBERS {
             let downtime = random.between(0, 40_000);
@@ -179,148 +380,18 @@ fn neither_a_rolling_restart_nor_a_copy_asks_an_nsqd_for_its_list() {
             world.run_for(downtime + random.between(0, 20_000)).await;
         }
         world.run_for(30_000).await;
-        // From now on, the other two stand for copies, which have never met this member.
+        // From now on, the other two stand for copies, which announce new addresses and never meet this member.
         let original = random.index(MEMBERS);
-        world.state().cluster.nodes[original].is_stranger = true;
         world.restart_member(original, FOREVER).await;
+        for copy in (0..MEMBERS).filter(|member| *member != original) {
+            world.restart_member(copy, Duration::ZERO).await;
+            let owner = &mut world.state().cluster.nodes[copy].member.owner;
+            owner.begin_at_new_address(Default::default());
+        }
         world.run_for(100_000).await;
         for nsqd in 0..MEMBERS {
             assert_eq!(count_requests(&world, nsqd, "lookupds"), 0);
         }
         world.end();
     });
-}
-
-#[tokio::test(start_paused = true)]
-async fn every_member_names_an_adopted_nsqd_until_its_own_member_is_back() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(45_000).await;
-    assert_eq!(
-        (has_member(&world, nsqd), reports(&world)),
-        (false, [(0, 0); 2])
-    );
-    world.run_for(10_000).await;
-    assert_eq!(
-        (has_member(&world, nsqd), reports(&world)),
-        (true, [(1, 0); 2])
-    );
-    restart_nsqd(&world, nsqd, &[v1_address(0)]);
-    world.run_for(5_000).await;
-    assert_eq!(reports(&world), [(0, 1); 2]);
-    world.run_for(45_000).await;
-    assert_eq!(
-        (has_member(&world, nsqd), reports(&world)),
-        (true, [(1, 0); 2])
-    );
-    assert_eq!(count_requests(&world, nsqd, "put lookupds"), 2);
-    world.run_for(310_000).await;
-    assert_eq!(reports(&world), [(0, 0); 2]);
-    assert_eq!(world.repair(1).adopted_from()[&producer_id(nsqd)], [1]);
-    restart_nsqd(&world, nsqd, &[v1_address(0)]);
-    world.run_for(32_000).await;
-    assert!(world.repair(1).adopted_from().is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_nsqd_that_was_given_all_members_is_no_longer_named() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(55_000).await;
-    restart_nsqd(&world, nsqd, &[0, 1, 2].map(v1_address));
-    world.run_for(2_000).await;
-    assert_eq!(reports(&world), [(0, 0); 2]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_adopted_nsqd_that_was_only_updated_is_still_named() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(70_000).await;
-    world.state().nsqds[nsqd].lookupds = [0, 1, 2].map(v1_address).into();
-    world.dial_lookupds(nsqd);
-    world.run_for(2_000).await;
-    assert_eq!(reports(&world), [(1, 0); 2]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_adopted_nsqd_that_stops_for_good_raises_no_alert_but_may_return() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(55_000).await;
-    restart_nsqd(&world, nsqd, &[v1_address(0)]);
-    world.state().nsqds[nsqd].fault = Fault::Hangs;
-    world.run_for(110_000).await;
-    assert_eq!(reports(&world), [(0, 0); 2]);
-    world.state().nsqds[nsqd].fault = Fault::None;
-    world.run_for(55_000).await;
-    assert_eq!(reports(&world), [(1, 0); 2]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_late_reconnection_through_a_load_balancer_is_no_adoption() {
-    for (is_announced, millis) in [(true, 46_000), (false, 70_000)] {
-        let world = World::start(0, "");
-        world.state().cluster.balancer = is_announced.then_some("balancer:4160");
-        let nsqd = start_nsqd(&world, "balancer:4160", 0);
-        world.run_for(5_000).await;
-        world.restart_member(0, FOREVER).await;
-        world.run_for(millis).await;
-        world.connect_to(nsqd, 1);
-        world.run_for(2_000).await;
-        assert_eq!(reports(&world), [(0, 0); 2]);
-        assert_eq!(count_requests(&world, nsqd, "put lookupds"), 0);
-        world.end();
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_nsqd_of_a_removed_member_is_not_adopted_again() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(55_000).await;
-    world.state().cluster.nodes[0].is_removed = true;
-    restart_nsqd(&world, nsqd, &[v1_address(0)]);
-    world.run_for(100_000).await;
-    assert_eq!(count_requests(&world, nsqd, "put lookupds"), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn time_without_a_quorum_leaves_the_member_time_to_return() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.run_for(10_000).await;
-    for is_cut_off in [true, false] {
-        (1..MEMBERS).for_each(|member| world.state().cluster.nodes[member].is_cut_off = is_cut_off);
-        world
-            .run_for(if is_cut_off { 100_000 } else { 8_000 })
-            .await;
-        assert_eq!(count_requests(&world, nsqd, "lookupds"), 0);
-    }
-    world.run_for(5_000).await;
-    assert!(has_member(&world, nsqd));
-}
-
-#[tokio::test(start_paused = true)]
-async fn addresses_that_an_nsqd_cannot_reach_are_tried_ever_more_rarely_and_never_left_behind() {
-    let (world, nsqd) = strand_nsqd().await;
-    let addresses = |member| [v1_address(member), format!("{}:4160", member_ip(member))];
-    world.state().nsqds[nsqd].unreachable = [1, 2].into_iter().flat_map(addresses).collect();
-    // Each of two members adds and withdraws two addresses in each round.
-    for (millis, rounds) in [(130_000, 1), (180_000, 2)] {
-        world.run_for(millis).await;
-        assert_eq!(count_requests(&world, nsqd, "put lookupds"), 8 * rounds);
-    }
-    while world.state().nsqds[nsqd].lookupds.len() == 1 {
-        assert!(world.state().cluster.now().monotonic.as_secs() < 400);
-        world.run_for(500).await;
-    }
-    for member in 1..MEMBERS {
-        world.repair(member).stop().await;
-    }
-    assert_eq!(world.state().nsqds[nsqd].lookupds, [v1_address(0)]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_nsqd_that_has_failed_for_long_is_adopted_soon_after_it_recovers() {
-    let (world, nsqd) = strand_nsqd().await;
-    world.state().nsqds[nsqd].fault = Fault::Hangs;
-    world.run_for(300_000).await;
-    world.state().nsqds[nsqd].fault = Fault::None;
-    world.run_for(55_000).await;
-    assert!(has_member(&world, nsqd));
 }

@@ -50,8 +50,8 @@ pub(super) fn member_at(address: &str) -> Option<usize> {
 pub(super) struct Node {
     pub(super) member: Member,
     pub(super) is_cut_off: bool,
-    /// Whether the others have never met it, because they run on copies.
-    pub(super) is_stranger: bool,
+    /// The members whose addresses its process has learned.
+    pub(super) met: BTreeSet<usize>,
     pub(super) is_removed: bool,
     /// `None` once it has loaded.
     loading: Option<Loading>,
@@ -135,7 +135,7 @@ impl Cluster {
         let nodes = [1, 2, 3].map(|id| Node {
             member: Member::new(id, 1, settings),
             is_cut_off: false,
-            is_stranger: false,
+            met: BTreeSet::new(),
             is_removed: false,
             loading: Some(Loading {
                 ends_at: Instant::now(),
@@ -186,8 +186,9 @@ impl Cluster {
             id: node.member.id,
             name: format!("m{index}"),
             peer_address: format!("{}:4162", member_ip(index)),
-            tcp_address: Some(self.balancer.map_or(v1_address(index), String::from)),
-            last_contact: (index != viewer && !node.is_stranger).then(|| silence(index)),
+            tcp_address: (index == viewer || self.nodes[viewer].met.contains(&index))
+                .then(|| self.balancer.map_or(v1_address(index), String::from)),
+            last_contact: (index != viewer).then(|| silence(index)),
             ..MemberStatus::default()
         };
         let nodes = self.nodes.iter().enumerate();
@@ -206,6 +207,7 @@ impl Cluster {
             .owner
             .restore_disconnects(stopped.owner.uncommitted_disconnects());
         node.commits_at = None;
+        node.met.clear();
         let (db, applied) = match node.loading.take() {
             Some(loading) => (loading.db, loading.applied),
             None => (stopped.db.unwrap(), stopped.applied),
@@ -291,7 +293,11 @@ impl Cluster {
     pub(super) fn tick(&mut self) {
         let now = self.now();
         let millis = to_millis(now.monotonic);
+        let connected = Vec::from_iter((0..MEMBERS).filter(|it| self.nodes[*it].has_quorum()));
         for node in &mut self.nodes {
+            if node.has_quorum() {
+                node.met.extend(&connected);
+            }
             let staleness = node.has_quorum().then_some(Duration::ZERO);
             let member = &mut node.member;
             member.owner.tick(now, member.db.as_ref(), staleness);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::MemberStatus;
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
-use raftlookupd_raft::storage::registry::values::{MemberId, UnixMillis, is_ephemeral};
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis, is_ephemeral};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -102,6 +103,11 @@ impl Environment for SimulatedEnvironment {
         self.world.wake();
     }
 
+    fn set_adopter_close(&self, id: &ProducerId, close: Close) {
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.set_adopter_close(id, close);
+    }
+
     async fn confirm_registry(&self, _: Duration) -> bool {
         let latency = self.world.state().latency();
         sleep(latency).await;
@@ -129,12 +135,25 @@ impl Environment for SimulatedEnvironment {
             nsqd,
             restarts: self.world.state().nsqds[nsqd].restarts,
         };
-        client.request("info".into(), |_| Ok(())).await?;
+        let verify = |nsqd: &mut Nsqd| {
+            if target.nsqd.remote_address != nsqd.source_address() {
+                Err(connection_refused())
+            } else if !["", &nsqd.info().version].contains(&&*target.nsqd.version) {
+                Err(NsqdError::OtherNsqd("another version".into()))
+            } else {
+                Ok(())
+            }
+        };
+        client.request("info".into(), verify).await?;
         Ok(client)
     }
 
     fn ip_of(&self, _: &SimulatedClient) -> IpAddr {
         IpAddr::from([10, 0, 1, 1])
+    }
+
+    fn start_time(&self, client: &SimulatedClient) -> Option<i64> {
+        Some(client.restarts.into())
     }
 
     async fn resolve(&self, host: &str) -> Vec<IpAddr> {
@@ -195,7 +214,9 @@ impl SimulatedClient {
             .push(request.clone());
         sleep(latency).await;
         let response = match &mut world.state().nsqds[self.nsqd] {
-            nsqd if nsqd.restarts != self.restarts || nsqd.is_exiting => Err(connection_refused()),
+            nsqd if nsqd.restarts != self.restarts || nsqd.is_exiting || nsqd.is_stopped => {
+                Err(connection_refused())
+            }
             nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
             nsqd if matches!(nsqd.fault, Fault::RefusesOnce(refused) if refused == request) => {
                 nsqd.fault = Fault::None;
@@ -264,17 +285,10 @@ impl LookupdRequests for SimulatedClient {
                 assert_eq!(present, [0; 0], "{added} was added beside a present member");
                 nsqd.added_lookupds.insert(added.clone(), *member);
             }
-            nsqd.lookupds = list.to_vec();
+            nsqd.set_lookupds(list);
             Ok(())
         };
-        self.request("put lookupds".into(), set).await?;
-        world.dial_lookupds(self.nsqd);
-        // An address to which the nsqd has connected is no longer one that its member has just added.
-        let nsqd = &mut world.state().nsqds[self.nsqd];
-        if nsqd.sessions[*member].is_some() {
-            nsqd.added_lookupds.retain(|_, adder| adder != member);
-        }
-        Ok(())
+        self.request("put lookupds".into(), set).await
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::values::ProducerId;
+use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_test_kit::nsqd::Topic;
 use tokio::time::Instant;
 
-use super::cluster::MEMBERS;
+use super::cluster::{MEMBERS, member_at};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::owner::SessionId;
 
@@ -45,14 +45,24 @@ pub(super) struct Nsqd {
     pub(super) is_draining: bool,
     /// Whether it has closed its HTTP port. It goes on sending PINGs.
     pub(super) is_exiting: bool,
+    pub(super) is_stopped: bool,
+    pub(super) version: u32,
+    /// How often it has got a new IP address.
+    pub(super) moves: u8,
     /// A restart breaks the members' connections.
     pub(super) restarts: u32,
     /// `None` if its statistics do not say.
     pub(super) started_at: Option<Instant>,
     pub(super) sessions: [Option<SessionId>; MEMBERS],
-    /// The addresses that it dials by itself. Most tests leave this empty, and make its connections themselves.
+    /// Its list of lookupds. Most tests leave this empty, and make its connections themselves.
     pub(super) lookupds: Vec<String>,
-    /// The addresses in that list which members have added, each with its member.
+    /// The list as it was when the nsqd last acted on it. These are the addresses that it dials.
+    pub(super) dialled: Vec<String>,
+    /// The changed lists on which it has yet to act, each with the time at which it will.
+    pub(super) list_changes: VecDeque<(Instant, Vec<String>)>,
+    /// How long the next change of its list waits behind queued notifications.
+    pub(super) list_delay: Duration,
+    /// The addresses in its list that running processes of members have added, each with its member.
     pub(super) added_lookupds: BTreeMap<String, usize>,
     /// The addresses that it cannot connect to.
     pub(super) unreachable: BTreeSet<String>,
@@ -76,6 +86,36 @@ impl Nsqd {
         for topic in self.topics.values_mut() {
             topic.accepted_before_restart = topic.accepted;
         }
+    }
+
+    pub(super) fn info(&self) -> PeerInfo {
+        PeerInfo {
+            version: format!("1.3.{}", self.version),
+            ..PeerInfo::default()
+        }
+    }
+
+    /// The address that its connections come from.
+    pub(super) fn source_address(&self) -> String {
+        format!("10.0.1.{}:1", self.moves)
+    }
+
+    /// Handles a PUT of its list.
+    pub(super) fn set_lookupds(&mut self, list: &[String]) {
+        self.lookupds = list.to_vec();
+        self.added_lookupds
+            .retain(|address, _| list.contains(address));
+        let at = Instant::now() + std::mem::take(&mut self.list_delay);
+        self.list_changes.push_back((at, list.to_vec()));
+    }
+
+    /// The members that it dials and can reach.
+    pub(super) fn dialled_members(&self) -> Vec<usize> {
+        let reachable = self
+            .dialled
+            .iter()
+            .filter(|it| !self.unreachable.contains(*it));
+        reachable.filter_map(|address| member_at(address)).collect()
     }
 
     /// Creates a topic with these channels at once, as nsqd does if it can ask its lookupds.

@@ -240,6 +240,10 @@ impl RegistrationDb {
         if producer.row.ended == ended {
             return Ok(());
         }
+        if [producer.row.ended, ended].contains(&Some(Close::Adopted)) {
+            // That close hides the absent attachments.
+            change_set.invalidations.producers.push(number);
+        }
         let old = producer.row.clone();
         producer.row.ended = ended;
         change_set.replace(

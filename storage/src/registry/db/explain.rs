@@ -268,10 +268,11 @@ impl RegistrationDb {
             inherited: row.incarnation != member.incarnation,
             vacant_since: vacant_since.and_then(|at| Close::from(*at).time()),
             away_since: member.away.map(|away| away.since),
-            hidden: if topic.is_claimed_by(number, None) {
-                self.hidden_reason(row, context)
-            } else {
-                Some(HiddenReason::NotRegistered)
+            hidden: match self.hidden_reason(row, context) {
+                // The adopter has released the topics, although the nsqd may still have them.
+                hidden @ Some(HiddenReason::LeftAdopter) => hidden,
+                hidden if topic.is_claimed_by(number, None) => hidden,
+                _ => Some(HiddenReason::NotRegistered),
             },
         })
     }

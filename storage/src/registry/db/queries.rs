@@ -8,9 +8,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
+use crate::registry::close::Close;
 use crate::registry::db::topic::{Topic, TopicClaim};
 use crate::registry::db::{Attachment, Change, Invalidations, Producer, RegistrationDb};
-use crate::registry::rows::{AttachmentNumber, AttachmentRow, ProducerNumber};
+use crate::registry::rows::{AttachmentNumber, AttachmentRow, MemberRow, ProducerNumber};
 use crate::registry::values::{MemberId, PeerInfo, ProducerId, UnixMillis};
 
 /// The clock and the timeouts that queries about producers depend on.
@@ -192,12 +193,16 @@ impl RegistrationDb {
                 .is_some_and(|topic| !topic.is_claimed_by(number, None))
     }
 
-    /// Returns a producer as described by its newest session; `None` if no attachment is live. Ties are broken by the
-    /// higher member id, so that every member returns the same result.
-    pub(super) fn view<'a>(&'a self, producer: &'a Producer) -> Option<ProducerView<'a>> {
+    /// Ties are broken by the higher member id, so that every member returns the same result.
+    pub(super) fn newest_attachment(&self, producer: &Producer) -> Option<&AttachmentRow> {
         let attachments = producer.attachments.values();
         let rows = attachments.filter_map(|number| Some(&self.attachments.get(number)?.row));
-        let newest = rows.max_by_key(|row| (row.at, row.member))?;
+        rows.max_by_key(|row| (row.at, row.member))
+    }
+
+    /// Returns a producer as described by its newest session; `None` if no attachment is live.
+    pub(super) fn view<'a>(&'a self, producer: &'a Producer) -> Option<ProducerView<'a>> {
+        let newest = self.newest_attachment(producer)?;
         Some(ProducerView {
             id: &producer.row.id,
             remote_address: &newest.remote_address,
@@ -218,6 +223,8 @@ pub enum HiddenReason {
     MemberAway,
     /// The member was removed from the cluster.
     MemberRemoved,
+    /// It is absent, and the producer has left the member that had adopted it.
+    LeftAdopter,
 }
 
 impl RegistrationDb {
@@ -232,31 +239,31 @@ impl RegistrationDb {
         row: &AttachmentRow,
         context: QueryContext,
     ) -> Option<HiddenReason> {
-        if row.active {
-            self.member_hidden_reason(row.member, context)
-        } else {
-            Some(HiddenReason::Inactive)
+        if !row.active {
+            return Some(HiddenReason::Inactive);
         }
+        let member = &self.members.get(&row.member)?.row;
+        let is_absent = member.away.is_some() || member.incarnation != row.incarnation;
+        if is_absent && self.producers.get(&row.producer)?.row.ended == Some(Close::Adopted) {
+            return Some(HiddenReason::LeftAdopter);
+        }
+        member_hidden_reason(member, context)
     }
 
     /// Whether a member's attachments are hidden: it was removed, or has been away for too long.
     pub fn is_member_hidden(&self, member: MemberId, context: QueryContext) -> bool {
-        self.member_hidden_reason(member, context).is_some()
+        self.member(member)
+            .is_some_and(|row| member_hidden_reason(row, context).is_some())
     }
+}
 
-    fn member_hidden_reason(
-        &self,
-        member: MemberId,
-        context: QueryContext,
-    ) -> Option<HiddenReason> {
-        let row = &self.members.get(&member)?.row;
-        if row.removed {
-            return Some(HiddenReason::MemberRemoved);
-        }
-        // A time in the future was recorded just now by a clock that is ahead.
-        let away = context.now.saturating_sub(row.away?.since);
-        (away > context.away_timeout_ms).then_some(HiddenReason::MemberAway)
+fn member_hidden_reason(row: &MemberRow, context: QueryContext) -> Option<HiddenReason> {
+    if row.removed {
+        return Some(HiddenReason::MemberRemoved);
     }
+    // A time in the future was recorded just now by a clock that is ahead.
+    let away = context.now.saturating_sub(row.away?.since);
+    (away > context.away_timeout_ms).then_some(HiddenReason::MemberAway)
 }
 
 impl Topic {

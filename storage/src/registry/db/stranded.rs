@@ -1,18 +1,25 @@
-//! Finds the *stranded* nsqds: those whose members are all away.
+//! Finds the *stranded* nsqds, whose members are all away, and those that a member seems to have adopted.
 //!
-//! Such an nsqd cannot register new topics, and lookups omit it once its members have been away for too long. The
-//! registry does not know whether it still runs.
+//! A stranded nsqd cannot register new topics, and lookups omit it once its members have been away for too long, or it has
+//! left its adopter. The registry does not know whether it still runs.
+//!
+//! No event records an adoption. The registry only shows that a member has got an nsqd *late*: long after all its other
+//! members became away. A failover by DNS looks the same.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::queries::MAX_COUNTED_PER_STEP;
 use super::{Producer, QueryContext, RegistrationDb};
+use crate::registry::close::Close;
 use crate::registry::rows::{AttachmentRow, ProducerNumber};
-use crate::registry::values::{MemberId, ProducerId};
+use crate::registry::values::{MemberId, ProducerId, UnixMillis};
 
 /// The number of nsqds that a group names.
 const MAX_EXAMPLES: usize = 10;
+
+/// By then, an nsqd has reconnected to any member that it knows. Adoptions begin five seconds later.
+const LATE_SESSION_DELAY_MS: UnixMillis = 40_000;
 
 /// The stranded nsqds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,6 +28,8 @@ pub struct Stranded {
     pub listed: StrandedGroup,
     /// The nsqds that lookups omit.
     pub hidden: StrandedGroup,
+    /// The nsqds that would be stranded without a late member.
+    pub adopted: StrandedGroup,
 }
 
 impl Stranded {
@@ -30,7 +39,7 @@ impl Stranded {
     }
 }
 
-/// Either the listed or the hidden ones of the stranded nsqds.
+/// One kind of the nsqds in [`Stranded`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StrandedGroup {
     /// The number of nsqds.
@@ -47,7 +56,7 @@ impl StrandedGroup {
     }
 
     /// Adds an nsqd that was connected to these members.
-    pub fn add(&mut self, id: &ProducerId, members: impl Iterator<Item = MemberId>) {
+    fn add(&mut self, id: &ProducerId, members: impl Iterator<Item = MemberId>) {
         self.count += 1;
         if self.examples.len() < MAX_EXAMPLES {
             self.examples.push(id.clone());
@@ -72,10 +81,17 @@ pub struct StrandedScan {
 impl StrandedScan {
     /// Examines some more producers. Returns the result once all are examined, and at once if no member is away.
     pub fn step(&mut self, db: &RegistrationDb, context: QueryContext) -> Option<Stranded> {
-        let is_done = db.visit_stranded(&mut self.cursor, |producer| {
-            let group = match db.listed_attachments(producer, context).next() {
-                Some(_) => &mut self.found.listed,
-                None => &mut self.found.hidden,
+        let is_done = db.visit_in_outage(&mut self.cursor, |producer| {
+            let is_stranded = db.all_away_since(producer, None).is_some();
+            let group = if !is_stranded {
+                if db.late_member(producer).is_none() {
+                    return;
+                }
+                &mut self.found.adopted
+            } else if db.listed_attachments(producer, context).next().is_some() {
+                &mut self.found.listed
+            } else {
+                &mut self.found.hidden
             };
             group.add(&producer.row.id, producer.attachments.keys().copied());
         });
@@ -84,9 +100,46 @@ impl StrandedScan {
 }
 
 impl RegistrationDb {
-    /// Adds some more stranded nsqds to `found`. Returns whether all producers are examined.
-    pub fn find_stranded(&self, cursor: &mut StrandedCursor, found: &mut Vec<ProducerId>) -> bool {
-        self.visit_stranded(cursor, |producer| found.push(producer.row.id.clone()))
+    /// Adds some more stranded nsqds to `found`, each with [`stranded_since`](Self::stranded_since). Returns whether all
+    /// producers are examined.
+    pub fn find_stranded(
+        &self,
+        cursor: &mut StrandedCursor,
+        found: &mut Vec<(ProducerId, UnixMillis)>,
+    ) -> bool {
+        self.visit_in_outage(cursor, |producer| {
+            let since = self.all_away_since(producer, None);
+            found.extend(since.map(|since| (producer.row.id.clone(), since)));
+        })
+    }
+
+    /// When the last of an nsqd's members became away; `None` unless the nsqd is stranded.
+    pub fn stranded_since(&self, id: &ProducerId) -> Option<UnixMillis> {
+        self.all_away_since(self.producer_by_id(id)?, None)
+    }
+
+    /// An nsqd's other members if its newest one is late, and otherwise none.
+    pub fn adopted_from(&self, id: &ProducerId) -> impl Iterator<Item = MemberId> {
+        let late = self.producer_by_id(id).and_then(|it| self.late_member(it));
+        let members = self.attachments_of(id).map(|(member, _)| member);
+        members.filter(move |member| late.is_some_and(|late| late != *member))
+    }
+
+    /// Whether an nsqd that connects now has been adopted before: it has left its adopter, or has a late member.
+    pub fn was_adopted(&self, id: &ProducerId) -> bool {
+        self.last_disconnect(id) == Some(Close::Adopted) || self.adopted_from(id).next().is_some()
+    }
+
+    /// Whether another present member lists an nsqd for all topics that this member claims.
+    pub fn is_listed_without(&self, member: MemberId, id: &ProducerId) -> bool {
+        let attachment = |member| self.attachments.get(&self.attachment_of(member, id)?);
+        let own = attachment(member);
+        self.present_connections(id)
+            .filter(|(other, _)| *other != member)
+            .filter_map(|(other, _)| attachment(other))
+            .any(|other| {
+                other.row.active && own.is_none_or(|own| own.topics.is_subset(&other.topics))
+            })
     }
 
     /// A producer's attachments, also those of members that are away.
@@ -95,7 +148,8 @@ impl RegistrationDb {
             .filter_map(|(_, number)| Some(&self.attachments.get(&number)?.row))
     }
 
-    fn visit_stranded(
+    /// Visits some more producers, unless no member is away. Returns whether that is all.
+    fn visit_in_outage(
         &self,
         StrandedCursor(cursor): &mut StrandedCursor,
         mut visit: impl FnMut(&Producer),
@@ -108,22 +162,30 @@ impl RegistrationDb {
             .range((cursor.map_or(Unbounded, Excluded), Unbounded));
         for (number, producer) in producers.by_ref().take(MAX_COUNTED_PER_STEP) {
             *cursor = Some(*number);
-            if self.is_stranded(producer) {
-                visit(producer);
-            }
+            visit(producer);
         }
         producers.next().is_none()
     }
 
-    fn is_stranded(&self, producer: &Producer) -> bool {
-        let mut members = producer
+    /// When the last of a producer's members became away, apart from `except`; `None` if one is present, or there is none.
+    fn all_away_since(&self, producer: &Producer, except: Option<MemberId>) -> Option<UnixMillis> {
+        producer
             .attachments
             .keys()
+            .filter(|member| Some(**member) != except)
             .filter_map(|member| self.member(*member))
             // The attachments of a removed member only wait for a sweep.
             .filter(|member| !member.removed)
-            .peekable();
-        members.peek().is_some() && members.all(|member| member.away.is_some())
+            .try_fold(None, |latest, member| {
+                Some(latest.max(Some(member.away?.since)))
+            })?
+    }
+
+    /// The member of a producer's newest session, if that is late.
+    fn late_member(&self, producer: &Producer) -> Option<MemberId> {
+        let newest = self.newest_attachment(producer)?;
+        let since = self.all_away_since(producer, Some(newest.member))?;
+        (newest.at.saturating_sub(since) >= LATE_SESSION_DELAY_MS).then_some(newest.member)
     }
 }
 
