@@ -74,7 +74,7 @@ fn doctor_dials_the_addresses_that_nsqds_announce() {
 
     // Another nsqd has taken over the HTTP port, and nothing listens on the TCP port.
     let other = announce(&cluster.members[..1], free_port(), http_port);
-    assert_eq!(diagnose(&ports), ["unreachable", "one-member"]);
+    assert_eq!(diagnose(&ports), ["unreachable"]);
     drop(other);
 
     let mistaken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -137,7 +137,7 @@ fn an_nsqd_that_a_balancer_moves_from_a_dead_member_is_not_taken_for_two() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn one_endpoint_is_enough_to_see_that_an_nsqd_uses_a_balancer() {
-    let warns_of_one_member = |has_balancer: bool| {
+    let findings = |has_balancer: bool| {
         let mut cluster = Cluster::prepare(2, &[]);
         if has_balancer {
             // Both members then announce 127.0.0.1 with this port.
@@ -152,12 +152,10 @@ fn one_endpoint_is_enough_to_see_that_an_nsqd_uses_a_balancer() {
         });
         let _nsqd = ImitatedNsqd::start(member, &["orders/billing"]);
         let output = run_cli(&[member.http_port], &["doctor", "--output=json"]).expect_code(1);
-        assert_eq!(finding_kinds(&output), ["members-unasked"]);
-        let warnings = output.json()["warnings"].to_string();
-        warnings.contains("is registered only at")
+        finding_kinds(&output)
     };
-    assert!(warns_of_one_member(false));
-    assert!(!warns_of_one_member(true));
+    assert_eq!(findings(false), ["members-unasked", "one-member"]);
+    assert_eq!(findings(true), ["members-unasked"]);
 }
 
 #[test]

@@ -118,30 +118,6 @@ impl Evidence {
         self.member_count() > 1 && !uses_balancer && !self.is_swapping()
     }
 
-    /// Whether the command has reason to expect that the other members would adopt this member's nsqd.
-    pub(super) fn could_adopt(&self, nsqd: &SurveyedNsqd, member: &str) -> bool {
-        let repairs_fail = self
-            .reports()
-            .flat_map(|report| &report.repairs)
-            .flat_map(|repairs| &repairs.unreachable)
-            .any(|failure| failure.nsqd == nsqd.address());
-        // Members that were not asked probably have the same setting.
-        let others_repair = self.reports().any(|report| {
-            report.repairs.is_some()
-                && (report.name != member || !self.unreached_members().is_empty())
-        });
-        // A list with only a load balancer or a tunnel is never changed.
-        let may_name_member = nsqd.lookupds.iter().any(|entry| entry.member.is_some());
-        // A member that reaches the nsqd over loopback proves nothing about the way from other machines.
-        let is_reachable = nsqd.remote_members.contains(member)
-            || self.reports().all(MemberReport::announces_loopback);
-        others_repair
-            && !repairs_fail
-            && may_name_member
-            && is_reachable
-            && nsqd.probe == Some(ProbeResult::Identified)
-    }
-
     /// Whether a member is down, or may just have stopped.
     pub(super) fn may_have_stopped_member(&self) -> bool {
         let has_silent_endpoint = self.reports().count() < self.members.len();
@@ -189,6 +165,7 @@ pub(super) struct MemberReport {
     pub(super) cluster_id: String,
     pub(super) initial_cluster: Vec<String>,
     pub(super) member_names: Vec<String>,
+    pub(super) voter_count: usize,
     pub(super) applied_index: u64,
     pub(super) state_hash: String,
     pub(super) has_quorum: bool,

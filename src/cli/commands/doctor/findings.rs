@@ -314,42 +314,25 @@ mod tests {
     }
 
     #[test]
-    fn one_member_is_only_a_warning_if_the_others_could_adopt_the_nsqd() {
-        let is_error = |change: fn(&mut Evidence)| {
+    fn one_member_is_an_error_only_without_three_voters_or_repairs() {
+        for (voter_count, has_repairs, is_error) in
+            [(3, true, false), (2, true, true), (3, false, true)]
+        {
             let mut evidence = healthy_evidence();
-            (0..2).for_each(|index| {
-                report_of(&mut evidence, index).repairs = Some(Default::default());
-            });
+            for index in 0..2 {
+                let report = report_of(&mut evidence, index);
+                (report.voter_count, report.repairs) =
+                    (voter_count, has_repairs.then(Default::default));
+            }
             evidence.nsqds[0].members.remove("b");
-            evidence.nsqds[0].lookupds = vec![LookupdEntry {
-                member: Some("a".into()),
-                ..LookupdEntry::default()
-            }];
-            change(&mut evidence);
             let findings = diagnose(&evidence);
-            findings
-                .iter()
-                .find(|it| it.kind == Kind::OneMember)
-                .unwrap()
-                .is_error
-        };
-        assert!(!is_error(|_| {}));
-        assert!(is_error(|evidence| evidence.nsqds[0]
-            .remote_members
-            .clear()));
-        // Everything runs on one machine.
-        assert!(!is_error(|evidence| {
-            evidence.nsqds[0].remote_members.clear();
-            report_of(evidence, 0).http_address = "localhost:4161".into();
-            report_of(evidence, 1).http_address = "localhost:4261".into();
-        }));
-        assert!(is_error(|evidence| report_of(evidence, 1).repairs = None));
-        assert!(is_error(
-            |evidence| evidence.nsqds[0].lookupds[0].member = None
-        ));
-        assert!(is_error(
-            |evidence| evidence.nsqds[0].probe = Some(ProbeResult::HttpUnreachable(String::new()))
-        ));
+            let finding = findings.iter().find(|it| it.kind == Kind::OneMember);
+            assert_eq!(
+                finding.unwrap().is_error,
+                is_error,
+                "{voter_count} {has_repairs}"
+            );
+        }
     }
 
     #[test]

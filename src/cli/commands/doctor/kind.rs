@@ -49,7 +49,7 @@ pub(super) enum Kind {
     HttpUnreachable,
     /// A member has other tokens, or lacks an allow-list or TLS. The lists are not compared.
     SecurityDiffers,
-    /// An nsqd is connected to only one member. This is a warning if the others could adopt it.
+    /// An nsqd is connected to only one member. This is a warning, unless there are fewer than three voters or no repairs.
     OneMember,
     /// The members were started with different values of --initial-cluster.
     ListsDiffer,

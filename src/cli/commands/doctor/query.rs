@@ -265,6 +265,7 @@ async fn fetch_member_report(
             .iter()
             .map(|member| member.name.clone())
             .collect(),
+        voter_count: status.members.iter().filter(|member| member.voter).count(),
         applied_index: status.applied_index,
         state_hash: status.state_hash.clone(),
         problems: health

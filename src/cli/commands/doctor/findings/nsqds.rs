@@ -174,20 +174,15 @@ fn report_one_member(nsqd: &SurveyedNsqd, member: &str, evidence: &Evidence) -> 
         "Start any member that is down, and wait half a minute after a member's restart. Otherwise, check that the nsqd \
          has a --lookupd-tcp-address for each member, and can reach it."
     };
-    let is_adoptable = evidence.could_adopt(nsqd, member);
-    let advice = if is_adoptable {
-        format!(
-            "If this member fails, the nsqd's new topics are not found for about a minute, until another member has adopted it. {remedy}"
-        )
-    } else {
-        format!(
-            "If this member fails, and no other can adopt the nsqd, it cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
-             balancer, make its name the --broadcast-address of every member instead."
-        )
-    };
+    let advice = format!(
+        "If this member fails, and no other can adopt the nsqd, it cannot register new topics, and {LEAVES_LOOKUPS}. {remedy} If the nsqd uses a load \
+         balancer, make its name the --broadcast-address of every member instead."
+    );
+    // Whether an adoption would work cannot be known beforehand, but without a quorum or repairs there is none.
+    let keeps_quorum = evidence.reports().any(|report| report.voter_count >= 3);
     let problem = format!("is registered only at {member}");
     Finding {
-        is_error: !is_adoptable,
+        is_error: !keeps_quorum || !evidence.has_repairs(),
         ..Finding::new(Kind::OneMember, &nsqd.address(), problem, &advice)
     }
 }
