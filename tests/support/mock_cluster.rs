@@ -47,6 +47,16 @@ pub fn serve<R: IntoResponse + 'static>(
 /// Starts a cluster whose members never change. It responds to every change as if that had affected the member `c`
 /// (id 3). Returns its port, and the targets of the requested changes.
 pub fn serve_members(leader: Option<u64>, members: &[Value]) -> (u16, Receiver<String>) {
+    serve_members_and_nsqds(leader, members, &[])
+}
+
+/// The same, with these entries of /nsqds.
+pub fn serve_members_and_nsqds(
+    leader: Option<u64>,
+    members: &[Value],
+    nsqds: &[Value],
+) -> (u16, Receiver<String>) {
+    let other = json!({"id": 3, "name": "c", "nsqds": nsqds});
     let members =
         json!({"leader": leader, "feature_level": 3, "security_flags": [], "members": members});
     let (status, (sender, requested)) = (&*STATUS, mpsc::channel());
@@ -57,7 +67,7 @@ pub fn serve_members(leader: Option<u64>, members: &[Value]) -> (u16, Receiver<S
         match request.trim_end_matches("?consistency=linearizable") {
             "GET /cluster/members" => members.to_string(),
             "GET /cluster/status" => status.to_string(),
-            _ => json!({"id": 3, "name": "c", "nsqds": []}).to_string(),
+            _ => other.to_string(),
         }
     });
     (port, requested)

@@ -3,9 +3,11 @@
 //! The command uses the HTTP interface of the first endpoint that responds; that member forwards changes to the leader.
 //! Exit statuses distinguish the kinds of failures, so that scripts need not parse text.
 //!
+//! - `dependent_nsqds` keeps a removal from losing the nsqds that have only the removed member.
 //! - `show` formats the list of members. PURE.
 //! - `status` reports the health of the cluster.
 
+mod dependent_nsqds;
 mod show;
 mod status;
 
@@ -16,7 +18,7 @@ use raftlookupd_raft::health::{PEER_SILENCE_TIMEOUT, Role};
 use raftlookupd_raft::member_choice::{AmbiguousMember, member_id_word};
 use serde_json::json;
 
-use crate::api::{ChangedMember, Member, Members, RegisteredNsqd};
+use crate::api::{ChangedMember, Member, Members};
 use crate::cli::client::{ClientArgs, ClusterClient, WithJson};
 use crate::cli::fleet::lookupds::has_balancer;
 use crate::cli::output::{OutputFormat, print_note, print_result};
@@ -24,6 +26,7 @@ use crate::config::{parse_host_port, parse_member_name};
 use crate::error::{CliError, FailureKind};
 use crate::text::durations::parse_duration_with_days;
 use crate::text::escape::escape;
+use dependent_nsqds::{check_no_nsqd_depends_on, report_unlisted_nsqds};
 use show::{START_ADVICE, client_port_warning};
 use status::{STATUS_HELP, status};
 
@@ -72,7 +75,7 @@ pub(crate) enum ClusterSubcommand {
     Remove {
         /// Name or node id of the member
         member: String,
-        /// Remove the member even if the cluster loses its quorum or its failure tolerance
+        /// Remove the member even if the cluster loses its quorum or its failure tolerance, or an nsqd its only member
         #[arg(long)]
         force: bool,
     },
@@ -130,6 +133,9 @@ pub(crate) struct ReplaceArgs {
     /// Stop waiting after this time, without removing the old member
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
     timeout: Duration,
+    /// Replace a running member even if it is the only member of an nsqd
+    #[arg(long)]
+    force: bool,
 }
 
 /// Interval between checks of a joining member.
@@ -287,6 +293,10 @@ async fn replace(
         let reason = format!("there is no member {member}; see raftlookupd cluster members");
         return Err(CliError::new(FailureKind::NotFound, reason));
     };
+    let is_guarded = old.name != name && !args.force;
+    if is_guarded {
+        check_no_nsqd_depends_on(client, &old, &members).await?;
+    }
     let expected = if old.name == name {
         if !stops_responding(client, old.id).await? {
             let reason = old.describe_refused_replacement(address);
@@ -313,6 +323,10 @@ async fn replace(
     let result = json!({
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
     });
+    // The wait can take minutes, in which an nsqd may have restarted with its configured lookupds.
+    if is_guarded && let Err(error) = check_no_nsqd_depends_on(client, &old, &members).await {
+        return Err(error.after_change(format!("{name} is a voter")));
+    }
     if old.name != name
         && let Err(error) = request_removal(client, &member_id_word(old.id), false).await
         && error.kind != FailureKind::NotFound
@@ -484,6 +498,13 @@ async fn remove(
     member: &str,
     force: bool,
 ) -> Result<(), CliError> {
+    // The token may not allow reading the members.
+    if !force
+        && let Ok(members) = client.current_members().await
+        && let Ok(Some(found)) = members.find(member)
+    {
+        check_no_nsqd_depends_on(client, found, &members).await?;
+    }
     let response = request_removal(client, member, force).await?;
     let text = format!("{} was removed\n", member_label(&response.body));
     print_result(output, &response.json, &text)?;
@@ -503,33 +524,6 @@ async fn suggest_nsqds_update(client: &ClusterClient, command: &str) {
     if nsqds.is_ok_and(|all| !all.is_empty()) && !is_balanced {
         print_note(&format!(
             "to update the lookupd addresses of running nsqds, run raftlookupd nsqds {command}"
-        ));
-    }
-}
-
-/// Reports the nsqds whose configuration has only this member. The cluster has forgotten them, so no later command can.
-fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
-    if let Err(error) = before {
-        print_note(&format!(
-            "cannot tell whether an nsqd was connected only to {member}: {error}"
-        ));
-    }
-    let has_no_other = |nsqd: &RegisteredNsqd| {
-        nsqd.members == [member] || nsqd.members.is_empty() && nsqd.absent_members == [member]
-    };
-    for nsqd in before.iter().flatten() {
-        let problem = if has_no_other(nsqd) {
-            format!("was connected only to {member}, and is no longer listed")
-        } else if nsqd.adopted_from == [member] {
-            format!(
-                "got its member late in the outage of {member}, so it may be configured with only {member}"
-            )
-        } else {
-            continue;
-        };
-        print_note(&format!(
-            "the nsqd {} {problem}: give that nsqd another --lookupd-tcp-address",
-            escape(&nsqd.producer.address())
         ));
     }
 }

@@ -156,11 +156,24 @@ fn an_entry_with_an_uncertain_target_is_kept() {
 }
 
 #[test]
-fn a_removal_names_the_nsqds_that_lose_their_only_member() {
+fn a_removal_takes_an_nsqds_only_member_only_with_force_and_names_that_nsqd() {
     let cluster = Cluster::start(3, &[]);
     let _sessions = [(2, "h1"), (2, "h2"), (0, "h2")]
         .map(|(at, host)| cluster.members[at].register_nsqd(host, "orders", "billing"));
     let port = [cluster.members[0].http_port];
+    for change in [&["remove", "c"][..], &["replace", "c", "d", "127.0.0.1:9"]] {
+        let refused = run_cli(&port, &[&["cluster"], change].concat())
+            .expect_stderr(6, "c stays, because it is the only member of h1:4150\n");
+        assert_contains(&refused.stderr, "raftlookupd nsqds update --yes");
+    }
+    assert_eq!(
+        cluster.members[0]
+            .status_field("members")
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
     let stderr = run_cli(&port, &["cluster", "remove", "c", "--force"])
         .expect_code(0)
         .stderr;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::cli::{CommandOutput, run_cluster_command};
 use crate::support::cluster::Cluster;
 use crate::support::http;
-use crate::support::mock_cluster::{STATUS, member, serve, serve_members};
+use crate::support::mock_cluster::{STATUS, member, serve, serve_members, serve_members_and_nsqds};
 
 const ADD: &str = "/cluster/add?name=c&address=127.0.0.1%3A3";
 const REMOVE: &str = "/cluster/remove?name=id%3D2&force=false";
@@ -31,6 +31,39 @@ fn a_member_is_removed_only_when_its_replacement_votes() {
     run(replace, &others("announced"), &[ADD]).expect_stderr(1, "stopped waiting");
     run(replace, &others("learner"), &[]).expect_stderr(1, "stopped waiting");
     run(replace, &others("voter"), &[REMOVE]).expect_code(0);
+}
+
+#[test]
+fn a_running_member_stays_while_it_is_an_nsqds_only_one() {
+    let replace = "replace b c 127.0.0.1:3";
+    for (command, balancer, heard_ms, nsqds_members, is_refused) in [
+        ("remove b", None, 0, &["b"][..], true),
+        ("remove b", None, 0, &["a", "b"], false),
+        ("remove b", None, 60_000, &["b"], false),
+        ("remove b", Some("balancer:4160"), 0, &["b"], false),
+        (&format!("{replace} --force"), None, 0, &["b"], false),
+    ] {
+        let mut members =
+            [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| member(id, name, "voter"));
+        members
+            .iter_mut()
+            .for_each(|it| it["tcp_address"] = json!(balancer));
+        members[1]["heard_ms"] = json!(heard_ms);
+        let nsqd = json!({
+            "remote_address": "", "hostname": "h1", "broadcast_address": "h1", "tcp_port": 4150, "http_port": 4151,
+            "version": "1.3.0", "topology_zone": "", "topology_region": "", "members": nsqds_members,
+            "absent_members": [], "adopted_from": [], "hidden": false, "connections": [], "other_connections": [],
+            "remote_addresses": [], "pending": false, "pending_topics": [],
+        });
+        let (port, requested) = serve_members_and_nsqds(Some(1), &members, &[nsqd]);
+        let output = run_cluster_command(&[port], &Vec::from_iter(command.split(' ')));
+        let output = output.expect_code(if is_refused { 6 } else { 0 });
+        assert_eq!(
+            requested.try_iter().count(),
+            usize::from(!is_refused),
+            "{output:?}"
+        );
+    }
 }
 
 #[test]
