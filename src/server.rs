@@ -303,6 +303,7 @@ impl Member {
         self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
         let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
+        tokio::spawn(address.watch_nsqds(&node, self.owner.clone()));
         let address_write = address.begin(&self.owner, node.peer_processes().inherited);
         if let Some(repair) = &self.repair {
             repair.open_data_path(&dir).await;

@@ -135,6 +135,7 @@ use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 use crate::config::NsqdAck;
 use batches::Batches;
 use ephemeral_topics::LackedTopics;
+pub(crate) use grace_period::RECONNECT_GRACE_PERIOD;
 use inherited::InheritedAttachments;
 use leftovers::Leftovers;
 use new_address::NewAddress;

@@ -7,17 +7,23 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftlookupd_raft::NodeHandle;
 use raftlookupd_raft::owner::StartTimes;
 use raftlookupd_raft::storage::fs::record_file::RecordFile;
 use raftlookupd_raft::storage::own_files::{ANNOUNCED_ADDRESS_FILE, LOCAL_TOKEN_FILE};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use crate::net::address::join_host_port;
 use crate::nsqd::handle::OwnerHandle;
+use crate::nsqd::owner::RECONNECT_GRACE_PERIOD;
 
 /// The record of an address that is not settled is `STARTS?host:port`, with the start times of the processes that the
 /// member knew at its former address. No host contains this character, so the next start finds a changed address.
 const UNSETTLED_MARK: char = '?';
+
+/// How many nsqds one line of the log names.
+const MAX_NAMED_NSQDS: usize = 100;
 
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -89,6 +95,36 @@ impl AnnouncedAddress {
             RecordFile::new(self.data_path.join(LOCAL_TOKEN_FILE)).remove()?;
         }
         Ok(())
+    }
+
+    /// Returns the task that names this member's nsqds if they do not follow it to a new address. Nobody adopts them, because
+    /// their member is present. Call it before the owner gives them up.
+    pub(super) fn watch_nsqds(
+        &self,
+        node: &NodeHandle,
+        owner: OwnerHandle,
+    ) -> impl Future<Output = ()> + use<> {
+        let mut nsqds = Vec::new();
+        if self.former_record().is_some() {
+            nsqds = node.read(|db| db.attached_producers(node.member_id()));
+        }
+        let address = self.current.clone();
+        async move {
+            sleep(RECONNECT_GRACE_PERIOD).await;
+            nsqds.retain(|id| owner.since_last_ping(id).is_none());
+            if !nsqds.is_empty() {
+                let named = nsqds.iter().take(MAX_NAMED_NSQDS);
+                tracing::warn!(
+                    address,
+                    nsqds = nsqds.len(),
+                    examples = Vec::from_iter(
+                        named.map(|id| join_host_port(&id.broadcast_address, id.tcp_port))
+                    )
+                    .join(","),
+                    "nsqds have not followed this member to its new address; check their --lookupd-tcp-address"
+                );
+            }
+        }
     }
 
     /// Stores the current address once it is settled, so that the next start repeats whatever is left undone.

@@ -8,7 +8,7 @@ use raftlookupd_raft::health::SUSPENSION_THRESHOLD;
 
 /// How long an nsqd has to reconnect after its member has restarted. nsqd 1.3.0 notices a closed connection at its next
 /// PING and reconnects at the following PING. That took 29 s when measured, and takes longer if other lookupds are slow.
-const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
+pub(crate) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(45);
 
 /// Computes the start of the reconnect grace period that ends now.
 ///

@@ -3,6 +3,7 @@
 use crate::support::browser::Browser;
 use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
+use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::{assert_contains, wait_until};
 
@@ -54,7 +55,7 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     member.wait_for_log("cannot adopt an nsqd whose members are all away nsqd=h1:4150");
 
     let status = member.cli("status").stdout;
-    assert_contains(&status, "are listed only through an adoption");
+    assert_contains(&status, "are connected to only one member");
     assert_contains(
         &status,
         "warning: h1:4150 is connected to no working member",
@@ -62,7 +63,7 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     if let Some(mut browser) = Browser::start() {
         browser.open(&format!("http://127.0.0.1:{}/ui", member.http_port));
         browser.wait_for_texts(&[
-            "listed only through an adoption",
+            "only since late in the outage of another",
             &plain.tcp_port.to_string(),
         ]);
     }
@@ -70,7 +71,30 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     for nsqd in [&plain, &tls] {
         let address = format!("127.0.0.1:{}", nsqd.tcp_port);
         assert_contains(&status, &address);
-        assert_contains(&removal, &format!("{address} was adopted from c"));
+        assert_contains(
+            &removal,
+            &format!("{address} got its member late in the outage of c"),
+        );
     }
     member.expect_log_count("cannot adopt", 1);
+    // The nsqd's name leads nowhere, so that flag would not help.
+    assert!(
+        !member
+            .log()
+            .lines()
+            .any(|line| line.contains("cannot adopt") && line.contains("--repair-allow"))
+    );
+}
+
+#[test]
+fn a_member_names_the_nsqds_that_do_not_follow_it_to_a_new_address() {
+    let mut member = Member::start_single(&[]);
+    let _sessions = ["h1", "h2"].map(|host| member.register_nsqd(host, "orders", ""));
+    member.wait_until_committed();
+    member.kill();
+    member.add_flag("--broadcast-address=moved.example.org");
+    member.start_and_wait();
+    let _session = member.register_nsqd("h2", "orders", "");
+    let log = member.wait_for_log("nsqds have not followed this member to its new address");
+    assert_contains(&log, "nsqds=1 examples=h1:4150");
 }

@@ -36,6 +36,7 @@ fn only_an_nsqd_without_another_member_is_reported_until_it_has_one() {
             "h1:4150 is connected to no working member\n",
             size,
             consequence,
+            "The other members try to adopt it",
             "uses a load balancer, you can also run raftlookupd nsqds update --yes",
         ] {
             assert_contains(&stdout, text);
