@@ -54,6 +54,8 @@ pub(crate) enum Scenario<'a> {
     PendingFleet(usize),
     /// A fleet of this many nsqds that stops while one lookupd is down.
     StoppingFleet(usize),
+    /// A fleet of this many nsqds whose only member is down.
+    StrandedFleet(usize),
     /// This many consumers, each with a connection of its own.
     Consumers(usize),
     /// This many nsqds with the same declared channels.
@@ -91,6 +93,7 @@ impl fmt::Display for Scenario<'_> {
             Scenario::ConnectingFleet(nsqds) => write!(formatter, "{nsqds} connecting nsqds"),
             Scenario::PendingFleet(nsqds) => write!(formatter, "{nsqds} pending nsqds"),
             Scenario::StoppingFleet(nsqds) => write!(formatter, "{nsqds} stopping nsqds"),
+            Scenario::StrandedFleet(nsqds) => write!(formatter, "{nsqds} stranded nsqds"),
             Scenario::Consumers(count) => write!(formatter, "{count} consumers"),
             Scenario::Channels(nsqds) => write!(formatter, "declared channels on {nsqds} nsqds"),
             Scenario::Repairs(nsqds) => write!(formatter, "repairs of channels on {nsqds} nsqds"),
@@ -134,6 +137,7 @@ impl<'a> Scenario<'a> {
         all.extend(fleets.iter().copied().map(Scenario::ConnectingFleet));
         all.extend(fleets.iter().copied().map(Scenario::PendingFleet));
         all.extend(fleets.iter().copied().map(Scenario::StoppingFleet));
+        all.extend(fleets.iter().copied().map(Scenario::StrandedFleet));
         all.extend(fleets.iter().copied().map(Scenario::Consumers));
         all.extend(fleets.iter().copied().map(Scenario::Channels));
         all.extend(fleets.iter().copied().map(Scenario::Repairs));
@@ -175,6 +179,9 @@ impl<'a> Scenario<'a> {
                 vec![fleet::ALL_PENDING_WORKLOAD]
             }
             (Scenario::StoppingFleet(_), _) if kind.is_lookupd() => vec![fleet::STOP_WORKLOAD],
+            (Scenario::StrandedFleet(_), TargetKind::Raftlookupd) => {
+                vec![fleet::STRANDED_WORKLOAD]
+            }
             (Scenario::Consumers(_), _) if kind.is_lookupd() => vec![consumers::WORKLOAD],
             (Scenario::NsqdStart(_), _) if kind.is_lookupd() => nsqd_start::WORKLOADS.to_vec(),
             (Scenario::RollingRestart(_), _) if kind.is_lookupd() => {
@@ -201,6 +208,7 @@ impl<'a> Scenario<'a> {
                 Scenario::PendingFleet(_)
                 | Scenario::ConnectingFleet(_)
                 | Scenario::StoppingFleet(_)
+                | Scenario::StrandedFleet(_)
                 | Scenario::Consumers(_)
                 | Scenario::Channels(_)
                 | Scenario::Repairs(_)
@@ -229,6 +237,7 @@ impl<'a> Scenario<'a> {
             Scenario::ConnectingFleet(nsqds) => fleet::run_all_connect(context, nsqds).await,
             Scenario::PendingFleet(nsqds) => fleet::run_all_pending(context, nsqds).await,
             Scenario::StoppingFleet(nsqds) => fleet::run_stop(context, nsqds).await,
+            Scenario::StrandedFleet(nsqds) => fleet::run_stranded(context, nsqds).await,
             Scenario::Consumers(count) => consumers::run(context, count).await,
             Scenario::Channels(nsqds) => channels::run(context, nsqds).await,
             Scenario::Repairs(nsqds) => repairs::run(context, nsqds).await,
@@ -302,6 +311,7 @@ impl ScenarioContext<'_> {
             | Scenario::ConnectingFleet(nsqds)
             | Scenario::PendingFleet(nsqds)
             | Scenario::StoppingFleet(nsqds)
+            | Scenario::StrandedFleet(nsqds)
             | Scenario::Consumers(nsqds)
             | Scenario::Channels(nsqds)
             | Scenario::Repairs(nsqds)

@@ -3,12 +3,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::ScenarioContext;
 use super::registry::{RegistrySize, register_commands, wait_for_lookup};
-use super::workers::{STALE_PARAM, lookup_path, lookup_paths, topic_name};
+use super::workers::{LookupWorker, STALE_PARAM, lookup_path, lookup_paths, topic_name};
+use super::{LOOKUP_CONNECTIONS, ScenarioContext};
 use crate::clients::v1::Session;
 use crate::error::Result;
 use crate::load::{self, Latencies, Outcome};
+use crate::schedule;
 use crate::targets::{Member, Target, TargetKind};
 
 const CONNECT_WORKLOAD: &str = "fleet-connect";
@@ -20,6 +21,10 @@ const PENDING_WORKLOAD: &str = "fleet-pending";
 pub(super) const ALL_CONNECT_WORKLOAD: &str = "fleet-all-connect";
 pub(super) const ALL_PENDING_WORKLOAD: &str = "fleet-all-pending";
 pub(super) const STOP_WORKLOAD: &str = "fleet-stop";
+pub(super) const STRANDED_WORKLOAD: &str = "fleet-stranded";
+
+/// Lookups per second beside a stranded fleet. Few enough that they wait only for the search, and not for each other.
+const STRANDED_LOOKUP_RATE: u32 = 500;
 
 /// Each nsqd has the topics and channels of a small registry.
 const REGISTRY_SIZE: RegistrySize = RegistrySize::Small;
@@ -289,6 +294,30 @@ pub(super) async fn run_stop(context: &mut ScenarioContext<'_>, nsqds: usize) ->
         .await?;
     }
     context.record_elapsed(STOP_WORKLOAD, "s", started);
+    Ok(())
+}
+
+/// Measures the lookups of another nsqd's topic while the members search for the stranded nsqds once a second.
+pub(super) async fn run_stranded(context: &mut ScenarioContext<'_>, nsqds: usize) -> Result<()> {
+    let [Member { tcp, http, .. }, .., Member { tcp: last, .. }] = context.target.members[..]
+    else {
+        return Ok(());
+    };
+    let mut sessions = Vec::new();
+    for number in 0..nsqds {
+        let mut session = open_session(last, number).await?;
+        session.command("REGISTER stranded channel").await?;
+        sessions.push(session);
+    }
+    wait_until_listed(http, &lookup_path("stranded"), nsqds).await?;
+    let mut connected = open_session(tcp, nsqds).await?;
+    connected.command("REGISTER connected channel").await?;
+    let members = context.target.members.last_mut();
+    members.map_or(Ok(()), |member| member.process.kill())?;
+    tokio::time::sleep(AWAY_DELAY).await;
+    let workers = LookupWorker::open(http, LOOKUP_CONNECTIONS, &[lookup_path("connected")]).await?;
+    let lookups = schedule::run(workers, STRANDED_LOOKUP_RATE, context.duration).await?;
+    context.record_latencies(STRANDED_WORKLOAD, &lookups.latencies);
     Ok(())
 }
 
