@@ -59,7 +59,7 @@ use crate::metrics::Metrics;
 use crate::net::accept::{ConnectionLimiter, accept_loop};
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::repair::ChannelRepair;
+use crate::nsqd::visits::Visits;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::text::durations::to_millis;
 use cache::ResponseCache;
@@ -273,7 +273,7 @@ pub(crate) struct AppState {
     /// Finds out whether nsqds reach the address that this member announces.
     pub(crate) broadcast_check: Arc<BroadcastCheck>,
     /// `None` if repairs are off.
-    pub(crate) repair: Option<Arc<ChannelRepair>>,
+    pub(crate) visits: Option<Arc<Visits>>,
     /// The Raft node, once its registry has loaded.
     pub(crate) node: watch::Receiver<Option<NodeHandle>>,
     /// Reports what the member is waiting for while the registry loads.

@@ -7,7 +7,8 @@
 //! - `shared_scans` shares the search for pending registrations between HTTP requests.
 //! - [`owner`] tracks what the sessions of this member have registered, compares that with what the registry records,
 //!   and proposes the difference. PURE.
-//! - `repair` gives new topics their channels, and has the owner withhold them until then.
+//! - `visits` connects to the nsqds' HTTP ports: to repair channels, to adopt nsqds, to confirm deletions, and to find the
+//!   nsqds that have lost their disks.
 //! - `broadcast_check` warns if nsqds never ask this member for channels.
 //! - `client` sends requests to the HTTP port of an nsqd, for commands and for members.
 
@@ -21,7 +22,7 @@ use crate::metrics::Metrics;
 use crate::net::accept::ConnectionLimiter;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
-use crate::nsqd::repair::ChannelRepair;
+use crate::nsqd::visits::Visits;
 use crate::security::socket::ClientTlsAcceptor;
 use crate::version;
 
@@ -31,8 +32,8 @@ pub(crate) mod connection;
 pub(crate) mod handle;
 pub mod owner;
 pub mod protocol;
-pub(crate) mod repair;
 pub(crate) mod shared_scans;
+pub(crate) mod visits;
 
 /// The state that all V1 connections of a member share.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ pub(crate) struct TcpState {
     /// Finds out whether nsqds reach the address that this member announces.
     pub(crate) broadcast_check: Arc<BroadcastCheck>,
     /// `None` if repairs are off.
-    pub(crate) repair: Option<Arc<ChannelRepair>>,
+    pub(crate) visits: Option<Arc<Visits>>,
     /// Limits the lines about clients of other protocols, which may retry many times a second.
     pub(crate) log_limiter: LogRateLimiter,
     /// Sent in response to IDENTIFY.

@@ -42,10 +42,11 @@ use crate::net::address::join_host_port;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
-use crate::nsqd::repair::emptied::CHECK_TIMEOUT;
-use crate::nsqd::repair::live::LiveEnvironment;
-use crate::nsqd::repair::warnings::REPAIRS_OFF_NOTICE;
-use crate::nsqd::repair::{ChannelRepair, pause_file};
+use crate::nsqd::visits::Visits;
+use crate::nsqd::visits::emptied::CHECK_TIMEOUT;
+use crate::nsqd::visits::live::LiveEnvironment;
+use crate::nsqd::visits::repair::pause_file;
+use crate::nsqd::visits::repair::warnings::REPAIRS_OFF_NOTICE;
 use crate::nsqd::{IdentifyResponse, TcpState};
 use crate::security::InterfaceSecurity;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
@@ -153,7 +154,7 @@ struct Member {
     config: Config,
     metrics: Arc<Metrics>,
     owner: OwnerHandle,
-    repair: Option<Arc<ChannelRepair>>,
+    visits: Option<Arc<Visits>>,
     max_visits: usize,
     broadcast_check: Arc<BroadcastCheck>,
     settings_exchange: SettingsExchange,
@@ -187,7 +188,7 @@ impl Member {
         }
         let owner = OwnerHandle::new(owner_settings, node, metrics.clone());
         tasks.spawn(owner.clone().run(timeout));
-        let repair = security.nsqd_tls.clone().map(|tls| {
+        let visits = security.nsqd_tls.clone().map(|tls| {
             tracing::info!("TCP: repairing the channels of nsqds");
             let environment = LiveEnvironment::new(
                 owner.clone(),
@@ -195,10 +196,9 @@ impl Member {
                 tls,
                 config.repair_allow.clone(),
             );
-            let repair =
-                ChannelRepair::new(environment, limits.visits, rand::random(), metrics.clone());
-            tasks.spawn(repair.clone().run());
-            repair
+            let visits = Visits::new(environment, limits.visits, rand::random(), metrics.clone());
+            tasks.spawn(visits.clone().run());
+            visits
         });
         let http_address = join_host_port(config.broadcast_address(), http_port);
         let broadcast_check = Arc::new(BroadcastCheck::new(http_address.clone()));
@@ -207,14 +207,14 @@ impl Member {
             http_address,
             security.auth.clone(),
             metrics.clone(),
-            repair.clone(),
+            visits.clone(),
             broadcast_check.clone(),
         );
         Member {
             config,
             metrics,
             owner,
-            repair,
+            visits,
             max_visits: limits.visits,
             broadcast_check,
             settings_exchange,
@@ -250,7 +250,7 @@ impl Member {
             metrics: metrics.clone(),
             owner: owner.clone(),
             nsqd_ack: config.nsqd_ack,
-            repair: self.repair.clone(),
+            visits: self.visits.clone(),
             broadcast_check: self.broadcast_check.clone(),
             log_limiter: LogRateLimiter::default(),
             identify_response: IdentifyResponse {
@@ -279,7 +279,7 @@ impl Member {
             cache: ResponseCache::default(),
             backup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
             owner: owner.clone(),
-            repair: self.repair.clone(),
+            visits: self.visits.clone(),
             broadcast_check: self.broadcast_check.clone(),
             watch_limiter: watch_limiter(limits.http),
             tcp_limiter,
@@ -305,8 +305,8 @@ impl Member {
         let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
         tokio::spawn(address.watch_nsqds(&node, self.owner.clone()));
         let address_write = address.begin(&self.owner, node.peer_processes().inherited);
-        if let Some(repair) = &self.repair {
-            repair.open_data_path(&dir).await;
+        if let Some(visits) = &self.visits {
+            visits.open_data_path(&dir).await;
         }
         let serve_in = OLD_REGISTRY_DELAY.saturating_sub(peers.startup.elapsed());
         let catch_up = async {
@@ -344,11 +344,11 @@ impl Member {
         let wait = serve_in.saturating_sub(CHECK_TIMEOUT).max(MIN_PEER_TIMEOUT);
         let _ = timeout(wait, meet_peers).await;
         // A copy lists none of them anyway, and must leave the original's nsqds alone.
-        if let Some(repair) = &self.repair
+        if let Some(visits) = &self.visits
             && !has_any_kept_running()
             && !self.owner.may_be_copy()
         {
-            repair
+            visits
                 .unlist_emptied_nsqds(node, &self.owner, self.max_visits)
                 .await;
         }
@@ -356,7 +356,7 @@ impl Member {
 
     /// Brings the files beside the member's data up to date. The member can run without them.
     async fn update_files(&self, dir: PathBuf, address: AnnouncedAddress) {
-        let has_repairs = self.repair.is_some();
+        let has_repairs = self.visits.is_some();
         let updated = tokio::task::spawn_blocking(move || {
             if !has_repairs {
                 pause_file::discard_notes(&dir);
@@ -393,8 +393,8 @@ impl Member {
         notifier: &SystemdNotifier,
         is_requested: bool,
     ) {
-        if let Some(repair) = self.repair.as_ref().filter(|_| is_requested) {
-            repair.stop().await;
+        if let Some(visits) = self.visits.as_ref().filter(|_| is_requested) {
+            visits.stop().await;
         }
         if let Some(node) = &self.started {
             node.announce_shutdown();

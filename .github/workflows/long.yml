@@ -43,7 +43,7 @@ jobs:
         run: SIM_SEEDS=50000 cargo test --profile checked --locked --test owner simulation
       - name: Repairs of channels
         if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd --lib -- repair::tests::{histories,processes}
+        run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd --lib -- visits::tests::{histories,processes}
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd-raft --test simulation random_histories

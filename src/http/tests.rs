@@ -63,7 +63,7 @@ impl TestMember {
             request_limiter: None,
             auth: None,
             local_token: Arc::default(),
-            repair: None,
+            visits: None,
             broadcast_check: Arc::default(),
             log,
             metrics: metrics.clone(),

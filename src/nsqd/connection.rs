@@ -27,7 +27,7 @@ use crate::nsqd::owner::{CloseReason, ClosedBy, Register, SessionId, Verdict};
 use crate::nsqd::protocol::{
     Action, Decoder, MAGIC, OK, ProtocolError, RegistrationVerb, write_frame,
 };
-use crate::nsqd::repair::Target;
+use crate::nsqd::visits::Target;
 use crate::security::socket::{Socket, log_failed_handshake};
 
 /// Once this many commands of a client await a response, no more input is read.
@@ -116,8 +116,8 @@ async fn serve(
         }
         if let Some(OpenSession { session, .. }) = open_session {
             state.metrics.record_session_event(SessionEvent::Detached);
-            if let Some(repair) = &state.repair {
-                repair.close(session);
+            if let Some(visits) = &state.visits {
+                visits.close(session);
             }
             state.owner.close(session, closed_by).await;
         }
@@ -341,8 +341,8 @@ impl Connection<'_> {
             (Action::Ping, Some(session)) => {
                 let timer = timer(CommandKind::Ping);
                 let outcome = owner.ping(session);
-                if let Some(repair) = &self.state.repair {
-                    repair.ping(session);
+                if let Some(visits) = &self.state.visits {
+                    visits.ping(session);
                 }
                 Some(QueuedResponse::Verdict(timer, outcome))
             }
@@ -359,8 +359,8 @@ impl Connection<'_> {
                 self.must_drain_responses = true;
                 let channel = channel.as_deref();
                 upstream::registration(self.remote, RegistrationVerb::Unregister, &topic, channel);
-                if let Some(repair) = &self.state.repair {
-                    repair.unregister(session, &topic, channel);
+                if let Some(visits) = &self.state.visits {
+                    visits.unregister(session, &topic, channel);
                 }
                 let outcome = owner.unregister(session, &topic, channel);
                 Some(QueuedResponse::Verdict(timer, outcome))
@@ -390,15 +390,15 @@ impl Connection<'_> {
         let remote = self.remote.to_string();
         upstream::identified(&remote, &producer, &info);
         state.metrics.record_session_event(SessionEvent::Attached);
-        let repair = state.repair.as_ref().map(|repair| {
+        let visits = state.visits.as_ref().map(|visits| {
             (
-                repair,
+                visits,
                 Target::new(&producer, &info, &remote, self.local_ip),
             )
         });
         let opened = state.owner.identify(producer, info, remote).await;
-        if let Some((repair, target)) = repair {
-            repair.open(opened.session, target);
+        if let Some((visits, target)) = visits {
+            visits.open(opened.session, target);
         }
         self.open_session = Some(opened);
         state.metrics.record_command(
@@ -413,9 +413,9 @@ impl Connection<'_> {
         let state = &self.state;
         upstream::registration(self.remote, RegistrationVerb::Register, topic, channel);
         if state
-            .repair
+            .visits
             .as_ref()
-            .is_some_and(|repair| repair.withholds(session, topic, channel))
+            .is_some_and(|visits| visits.withholds(session, topic, channel))
         {
             let verdict = Verdict::of_withheld_register(state.nsqd_ack);
             return QueuedResponse::Verdict(timer, CommandOutcome::Ready(verdict));
@@ -623,7 +623,7 @@ mod tests {
             limiter: ConnectionLimiter::new("TCP", 10),
             announce_allow: None,
             nsqd_ack: NsqdAck::Commit,
-            repair: None,
+            visits: None,
             broadcast_check: Arc::default(),
             owner: OwnerHandle::new(settings, node, metrics.clone()),
             metrics,

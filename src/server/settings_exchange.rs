@@ -13,8 +13,8 @@ use crate::config::security::{compare, from_access_rules, from_config};
 use crate::metrics::Metrics;
 use crate::net::http_addresses::http_address_setting;
 use crate::nsqd::broadcast_check::BroadcastCheck;
-use crate::nsqd::repair::ChannelRepair;
-use crate::nsqd::repair::warnings::repair_setting;
+use crate::nsqd::visits::Visits;
+use crate::nsqd::visits::repair::warnings::repair_setting;
 use crate::security::expiry::expiry_settings;
 
 /// Interval between comparisons. The auth file may change while the member runs.
@@ -28,7 +28,7 @@ pub(super) struct SettingsExchange {
     auth: Option<Arc<AuthFile>>,
     /// Has the expiries of the certificates in use.
     metrics: Arc<Metrics>,
-    repair: Option<Arc<ChannelRepair>>,
+    visits: Option<Arc<Visits>>,
     broadcast_check: Arc<BroadcastCheck>,
 }
 
@@ -38,7 +38,7 @@ impl SettingsExchange {
         http_address: String,
         auth: Option<Arc<AuthFile>>,
         metrics: Arc<Metrics>,
-        repair: Option<Arc<ChannelRepair>>,
+        visits: Option<Arc<Visits>>,
         broadcast_check: Arc<BroadcastCheck>,
     ) -> SettingsExchange {
         SettingsExchange {
@@ -46,7 +46,7 @@ impl SettingsExchange {
             http_address,
             auth,
             metrics,
-            repair,
+            visits,
             broadcast_check,
         }
     }
@@ -60,9 +60,9 @@ impl SettingsExchange {
         let expiries = expiry_settings(self.metrics.certificate_periods());
         let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
         let repairs = repair_setting(
-            self.repair
+            self.visits
                 .as_ref()
-                .map(|repair| repair.count_unreachable()),
+                .map(|visits| visits.count_unreachable()),
         );
         let address = http_address_setting(node.member_id(), &self.http_address);
         node.report_settings(

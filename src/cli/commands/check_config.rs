@@ -15,7 +15,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use crate::cli::output::{format_table, join_or, print_note, print_text};
 use crate::config::{self, Config, Invocation, Warning};
 use crate::error::{CliError, FailureKind};
-use crate::nsqd::repair::warnings::REPAIRS_OFF_NOTICE;
+use crate::nsqd::visits::repair::warnings::REPAIRS_OFF_NOTICE;
 use crate::server::preflight;
 use crate::text::escape::escape;
 use crate::text::user_file;

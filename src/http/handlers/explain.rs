@@ -44,7 +44,7 @@ pub(in crate::http) async fn explain(
     .await?;
     let owner = state.owner.clone();
     let withheld = state
-        .repair
+        .visits
         .as_ref()
         .map(|_| owner.read(|owner, _| owner.withheld_nsqds(&topic)));
     let scope = Some(PendingScope::Lookup(topic.as_str().into()));

@@ -59,7 +59,7 @@ fn scrape(
         node: node.map(|node| (node, state.query_context(node.now()))),
         scans,
         sessions: state.owner.counts(),
-        repairs: state.repair.as_ref().map(|repair| repair.counts()),
+        repairs: state.visits.as_ref().map(|visits| visits.counts()),
         connections: [("tcp", &state.tcp_limiter), ("http", &state.http_limiter)],
         watchers: &state.watch_limiter,
         responses_in_progress: state.response_pools.builds_in_progress(),

@@ -11,7 +11,7 @@ use crate::http::error::HttpError;
 use crate::http::response::ApiResponse;
 use crate::metrics::SessionEvent;
 use crate::net::address::join_host_port;
-use crate::nsqd::repair::warnings::repair_warnings;
+use crate::nsqd::visits::repair::warnings::repair_warnings;
 use crate::version;
 
 /// GET /ping.
@@ -68,7 +68,7 @@ pub(in crate::http) async fn cluster_status(
         state_hash: status.state_hash,
         pending_events: status.pending_events,
         pending_registrations: state.owner.counts().pending,
-        repairs: state.repair.as_ref().map(|repair| repair.status()),
+        repairs: state.visits.as_ref().map(|visits| visits.status()),
         repair_warnings: repair_warnings(&node.settings_by_running_member()),
         refused_connections: state.tcp_limiter.count_refused()
             + state.http_limiter.count_refused()

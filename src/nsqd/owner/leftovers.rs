@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | the release is applied | goes on waiting if no other nsqd has it, and otherwise stays | is due if it is idle |
 //! | the session sends a PING, at least 15 s later | waits for the nsqd's statistics | is due |
-//! | the statistics show that it was retired (`repair::retirement`) | is due | |
+//! | the statistics show that it was retired (`visits::retirement`) | is due | |
 //! | they do not, or nobody can read them | stays | |
 //! | the session unregisters the topic | stays | goes on waiting |
 //! | the session ends | stays | stays |

@@ -1,4 +1,4 @@
-//! Tests `--repair-channels` at imitated nsqds. `src/nsqd/repair/tests` simulates the rules in more situations.
+//! Tests `--repair-channels` at imitated nsqds. `src/nsqd/visits/tests` simulates the rules in more situations.
 
 use std::net::TcpListener;
 use std::sync::mpsc;

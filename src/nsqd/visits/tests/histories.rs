@@ -385,7 +385,7 @@ impl History {
             .for_each(|nsqd| nsqd.requests.clear());
         self.world.run_for(10_000).await;
         for member in 0..MEMBERS {
-            let counts = self.world.repair(member).counts();
+            let counts = self.world.visits(member).counts();
             assert_eq!(
                 (
                     counts.withheld,

@@ -19,8 +19,8 @@ use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::lookupds::{
     AdditionError, LookupdRequests, add_lookupds, remove_lookupds,
 };
-use crate::nsqd::repair::environment::Environment;
-use crate::nsqd::repair::{ChannelRepair, Target};
+use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::{Target, Visits};
 use crate::text::durations::to_millis;
 
 /// An nsqd usually connects at once. It can take longer if it has queued notifications, each of which waits a second for a
@@ -40,25 +40,25 @@ impl From<NsqdError> for Outcome {
 }
 
 /// Carries out an attempt, and reports its end.
-pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, attempt: Attempt) {
+pub(super) async fn run<E: Environment>(visits: Arc<Visits<E>>, attempt: Attempt) {
     let Attempt {
         id,
         goal,
         this_member,
     } = attempt;
     let adopter = Adopter {
-        repair: &repair,
+        visits: &visits,
         nsqd: join_host_port(&id.broadcast_address, id.tcp_port),
         id,
         goal,
         this_member,
-        members: repair.environment.members(),
+        members: visits.environment.members(),
     };
     let outcome = adopter.visit().await.err().unwrap_or(Outcome::Done);
-    if !repair
+    if !visits
         .candidates
         .lock()
-        .finish(repair.now(), &adopter.id, &outcome)
+        .finish(visits.now(), &adopter.id, &outcome)
     {
         return;
     }
@@ -81,7 +81,7 @@ pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, attempt: 
 }
 
 struct Adopter<'a, E: Environment> {
-    repair: &'a ChannelRepair<E>,
+    visits: &'a Visits<E>,
     id: ProducerId,
     /// The nsqd's address, for the log.
     nsqd: String,
@@ -95,7 +95,7 @@ impl<E: Environment> Adopter<'_, E> {
         // The attempt may have been queued for a while.
         self.check_is_needed()?;
         let client = self
-            .repair
+            .visits
             .environment
             .connect(&self.locate().await?)
             .await?;
@@ -108,7 +108,7 @@ impl<E: Environment> Adopter<'_, E> {
 
     async fn adopt(&self, client: &E::Client) -> Result<(), Outcome> {
         let (nsqd_ip, list) = (
-            self.repair.environment.ip_of(client),
+            self.visits.environment.ip_of(client),
             client.lookupds().await?,
         );
         let own_ids =
@@ -154,15 +154,15 @@ impl<E: Environment> Adopter<'_, E> {
         address: &String,
         list: &[String],
     ) -> Result<bool, Outcome> {
-        let candidates = &self.repair.candidates;
+        let candidates = &self.visits.candidates;
         // A stopping member waits for this lock, so that it leaves no unused address behind.
-        let _change = self.repair.changes.read().await;
+        let _change = self.visits.changes.read().await;
         let at = self.confirm_is_needed().await?;
         if !list.contains(address) {
             let addition = Addition {
                 address: address.clone(),
                 earlier_list: list.to_vec(),
-                start_time: self.repair.environment.start_time(client),
+                start_time: self.visits.environment.start_time(client),
                 at,
                 withdrawn_at: None,
             };
@@ -193,7 +193,7 @@ impl<E: Environment> Adopter<'_, E> {
 
     async fn wait_for_session(&self) -> Result<(), ()> {
         let deadline = Instant::now() + SESSION_TIMEOUT;
-        let environment = &self.repair.environment;
+        let environment = &self.visits.environment;
         while environment.read_owner(|owner, _| owner.last_ping(&self.id).is_none()) {
             if Instant::now() >= deadline || self.is_stopping() {
                 // The nsqd may yet connect, and then close that session at once.
@@ -207,21 +207,21 @@ impl<E: Environment> Adopter<'_, E> {
 
     /// Removes the address that this process has added to the nsqd's list, if any.
     async fn withdraw(&self, client: &E::Client) -> Result<(), Outcome> {
-        let Some(addition) = self.repair.candidates.lock().addition(&self.id) else {
+        let Some(addition) = self.visits.candidates.lock().addition(&self.id) else {
             return Ok(());
         };
         let list = client.lookupds().await?;
-        if addition.start_time != self.repair.environment.start_time(client)
+        if addition.start_time != self.visits.environment.start_time(client)
             || !list.contains(&addition.address)
         {
-            self.repair.candidates.lock().forget_addition(&self.id);
+            self.visits.candidates.lock().forget_addition(&self.id);
             return Ok(());
         }
         // `nsqds update` adds the other members, and its user counts on this one too.
         let mut gained = list.clone();
         gained.retain(|entry| *entry != addition.address && !addition.earlier_list.contains(entry));
         let all = Vec::from_iter(&self.members);
-        let nsqd_ip = self.repair.environment.ip_of(client);
+        let nsqd_ip = self.visits.environment.ip_of(client);
         if list.len() == 1 || !gained.is_empty() && self.names_member(&gained, &all, nsqd_ip).await
         {
             return Err(Outcome::Kept);
@@ -239,8 +239,8 @@ impl<E: Environment> Adopter<'_, E> {
     }
 
     fn set_withdrawn(&self, is_withdrawn: bool) {
-        let at = is_withdrawn.then(|| self.repair.now());
-        self.repair.candidates.lock().set_withdrawn(&self.id, at);
+        let at = is_withdrawn.then(|| self.visits.now());
+        self.visits.candidates.lock().set_withdrawn(&self.id, at);
     }
 
     fn member(&self, id: MemberId) -> Option<&MemberStatus> {
@@ -248,11 +248,11 @@ impl<E: Environment> Adopter<'_, E> {
     }
 
     fn is_stopping(&self) -> bool {
-        self.repair.scheduler.lock().is_stopping()
+        self.visits.scheduler.lock().is_stopping()
     }
 
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> Result<T, Outcome> {
-        self.repair
+        self.visits
             .environment
             .read_registry(query)
             .ok_or(Outcome::Postponed)
@@ -261,7 +261,7 @@ impl<E: Environment> Adopter<'_, E> {
     /// Like [`check_is_needed`](Self::check_is_needed), with a registry that a quorum has confirmed.
     async fn confirm_is_needed(&self) -> Result<UnixMillis, Outcome> {
         if !self
-            .repair
+            .visits
             .environment
             .confirm_registry(CONFIRM_TIMEOUT)
             .await
@@ -275,7 +275,7 @@ impl<E: Environment> Adopter<'_, E> {
     /// Reads the registry again, because the last scan can be seconds old. Returns the cluster's time.
     fn check_is_needed(&self) -> Result<UnixMillis, Outcome> {
         let (_, now) = self
-            .repair
+            .visits
             .environment
             .member_and_time()
             .ok_or(Outcome::Postponed)?;
@@ -346,7 +346,7 @@ impl<E: Environment> Adopter<'_, E> {
         let (Ok((host, _)), Some(port)) = (split_host_port(address), port_of(address)) else {
             return Vec::new();
         };
-        let ips = self.repair.environment.resolve(host).await;
+        let ips = self.visits.environment.resolve(host).await;
         Vec::from_iter(
             ips.into_iter()
                 .map(|ip| SocketAddr::new(ip.to_canonical(), port)),

@@ -11,7 +11,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::{PauseNote, Target, Time};
 use crate::nsqd::client::channels::PauseState;
-use crate::nsqd::repair::retirement::RetirementCheck;
+use crate::nsqd::visits::retirement::RetirementCheck;
 
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);

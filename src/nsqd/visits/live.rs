@@ -1,4 +1,4 @@
-//! Connects the repair to this member's owner, registry and data path, and to real nsqds.
+//! Connects the visits to this member's owner, registry and data path, and to real nsqds.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,12 +13,12 @@ use rustls::ClientConfig;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
 
-use super::ChannelRepair;
-use super::address::NsqdConnector;
+use super::Visits;
+use super::connector::NsqdConnector;
 use super::environment::Environment;
-use super::pause_file::PauseFile;
+use super::repair::pause_file::PauseFile;
+use super::repair::slow_pauses::PAUSE_TIMEOUT;
 use super::scheduler::{PauseNote, Target};
-use super::slow_pauses::PAUSE_TIMEOUT;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{MAX_STATS_BYTES, NsqdClient, NsqdError};
 use crate::nsqd::handle::OwnerHandle;
@@ -62,7 +62,7 @@ impl LiveEnvironment {
     }
 }
 
-impl ChannelRepair {
+impl Visits {
     /// Loads the notes of an earlier process. Call it before the registry is served, because repairs need the registry.
     pub(crate) async fn open_data_path(&self, data_path: &Path) {
         let file = self

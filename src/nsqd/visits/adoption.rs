@@ -31,7 +31,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::environment::Environment;
-use super::{ChannelRepair, resume_panic};
+use super::{Visits, resume_panic};
 use addresses::is_behind_balancer;
 pub(super) use candidates::Candidates;
 use candidates::{Attempt, ClusterView};
@@ -41,7 +41,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How many nsqds are examined before other tasks get their turn.
 const NSQDS_PER_STEP: usize = 256;
 
-impl<E: Environment> ChannelRepair<E> {
+impl<E: Environment> Visits<E> {
     /// Adopts nsqds for as long as the member runs.
     pub(super) async fn adopt_nsqds(self: &Arc<Self>) {
         let mut attempts = JoinSet::new();

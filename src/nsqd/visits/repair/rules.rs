@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::environment::Environment;
 use super::registry::may_have_durable_channel;
-use super::scheduler::{NsqdState, PriorListing, Task};
 use crate::nsqd::client::channels::ChannelPlan;
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::owner::{ListingState, SessionId};
+use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::scheduler::{NsqdState, PriorListing, Task};
 
 /// Two clocks that are both adjusted may differ in speed by one part in this many.
 const MAX_CLOCK_DRIFT_DIVISOR: u32 = 50;
@@ -21,7 +21,7 @@ const MAX_CLOCK_LAG: Duration = Duration::from_millis(200);
 
 /// What happens to a REGISTER.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(in crate::nsqd::visits) enum Decision {
     /// It takes effect, and the topic needs no visit.
     Pass,
     /// It takes effect, and the topic is visited later.
@@ -33,7 +33,7 @@ pub(super) enum Decision {
 }
 
 /// Decides whether a session's REGISTER is withheld.
-pub(super) fn decide_register(
+pub(in crate::nsqd::visits) fn decide_register(
     environment: &impl Environment,
     session: SessionId,
     nsqd: NsqdState,
@@ -79,18 +79,18 @@ pub(super) fn decide_register(
 
 /// The channels of a topic in the registry.
 #[derive(Debug)]
-pub(super) struct RegistryChannels {
+pub(in crate::nsqd::visits) struct RegistryChannels {
     /// All durable ones.
-    pub(super) listed: BTreeSet<String>,
+    pub(in crate::nsqd::visits) listed: BTreeSet<String>,
     /// The declared ones that the nsqd lacks. Unless a pause is resumed, a quorum has just confirmed them.
-    pub(super) gap: BTreeSet<String>,
+    pub(in crate::nsqd::visits) gap: BTreeSet<String>,
     /// Whether the topic has only one channel, counting ephemeral ones, and nobody has declared that channel.
-    pub(super) is_single_and_undeclared: bool,
+    pub(in crate::nsqd::visits) is_single_and_undeclared: bool,
 }
 
 /// What a visit knows about the past of a topic on its nsqd.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum TopicHistory {
+pub(in crate::nsqd::visits) enum TopicHistory {
     /// The nsqd has registered the topic without being listed for it.
     New,
     /// The nsqd was listed for the topic, and a member has dealt with its address this long ago.
@@ -101,7 +101,7 @@ pub(super) enum TopicHistory {
 
 /// The pause of an unfinished repair, which a visit completes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UnfinishedPause {
+pub(in crate::nsqd::visits) enum UnfinishedPause {
     /// This member has a note of it.
     Own,
     /// Another member has fallen silent during the topic's repair.
@@ -109,7 +109,7 @@ pub(super) enum UnfinishedPause {
 }
 
 /// Decides whether a topic's pause belongs to a repair. nsqd does not record who has paused, and any other pause stays.
-pub(super) fn find_unfinished_pause(
+pub(in crate::nsqd::visits) fn find_unfinished_pause(
     task: &Task,
     has_lost_member: bool,
     stats: &TopicStats,
@@ -129,7 +129,7 @@ pub(super) fn find_unfinished_pause(
 }
 
 /// Decides which channels a topic gets. Also returns whether they include undeclared ones.
-pub(super) fn plan_channels(
+pub(in crate::nsqd::visits) fn plan_channels(
     task: &Task,
     pause: Option<UnfinishedPause>,
     history: TopicHistory,
@@ -173,7 +173,10 @@ pub(super) fn plan_channels(
 
 /// Whether an nsqd's process is certainly newer than its listing, so that it may have lost its disk. Each duration is
 /// measured on one clock, because the nsqd's may be hours off.
-pub(super) fn has_restarted(uptime: Option<Duration>, listed_for: Duration) -> bool {
+pub(in crate::nsqd::visits) fn has_restarted(
+    uptime: Option<Duration>,
+    listed_for: Duration,
+) -> bool {
     let tolerance = MAX_CLOCK_LAG + listed_for / MAX_CLOCK_DRIFT_DIVISOR;
     uptime.is_some_and(|uptime| uptime < listed_for.saturating_sub(tolerance))
 }

@@ -6,18 +6,18 @@ use raftlookupd_raft::storage::Error;
 use raftlookupd_raft::storage::fs::record_file::RecordFile;
 use raftlookupd_raft::storage::own_files::PAUSED_TOPICS_FILE;
 
-use super::scheduler::PauseNote;
+use crate::nsqd::visits::scheduler::PauseNote;
 
 /// The file exists only while there are notes.
-pub(super) struct PauseFile(RecordFile);
+pub(in crate::nsqd::visits) struct PauseFile(RecordFile);
 
 impl PauseFile {
-    pub(super) fn new(data_path: &Path) -> PauseFile {
+    pub(in crate::nsqd::visits) fn new(data_path: &Path) -> PauseFile {
         PauseFile(RecordFile::new(data_path.join(PAUSED_TOPICS_FILE)))
     }
 
     /// Returns the notes of an earlier process. Removes a damaged file, so that it is reported only once.
-    pub(super) fn load(&self) -> Vec<PauseNote> {
+    pub(in crate::nsqd::visits) fn load(&self) -> Vec<PauseNote> {
         let (error, is_damaged) = match self.0.load() {
             Ok(None) => return Vec::new(),
             Ok(Some(bytes)) => match serde_json::from_slice(&bytes) {
@@ -48,7 +48,7 @@ impl PauseFile {
         }
     }
 
-    pub(super) fn save(&self, notes: &[PauseNote]) -> Result<(), String> {
+    pub(in crate::nsqd::visits) fn save(&self, notes: &[PauseNote]) -> Result<(), String> {
         if notes.is_empty() {
             return self.0.remove().map_err(|error| error.to_string());
         }
@@ -70,7 +70,7 @@ pub(crate) fn discard_notes(data_path: &Path) {
 }
 
 /// Tells the operator of a pause that this process will not end.
-pub(super) fn warn_of_pause(note: &PauseNote, reason: &str) {
+pub(in crate::nsqd::visits) fn warn_of_pause(note: &PauseNote, reason: &str) {
     tracing::warn!(
         nsqd = note.target.nsqd.address(),
         topic = &*note.topic,

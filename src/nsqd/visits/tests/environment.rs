@@ -19,9 +19,9 @@ use crate::nsqd::client::channels::TopicRequests;
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
-use crate::nsqd::repair::environment::Environment;
-use crate::nsqd::repair::scheduler::{PauseNote, Target};
-use crate::nsqd::repair::slow_pauses::PAUSE_TIMEOUT;
+use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::repair::slow_pauses::PAUSE_TIMEOUT;
+use crate::nsqd::visits::scheduler::{PauseNote, Target};
 
 /// With the latency, this stays just below the client's timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(4_950);

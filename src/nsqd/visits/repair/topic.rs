@@ -1,4 +1,4 @@
-//! Visits one nsqd, and repairs its topics one at a time.
+//! Repairs one topic of an nsqd, during a visit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,26 +6,22 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::ChannelRepair;
-use super::environment::Environment;
 use super::registry::{
     NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
     is_listed,
 };
-use super::retirement::{DRAIN_CHECK_DELAY, Finding};
 use super::rules::{
     RegistryChannels, TopicHistory, UnfinishedPause, find_unfinished_pause, plan_channels,
 };
-use super::scheduler::{PriorListing, Task, TaskResult, Time, Visit, VisitResult};
 use super::slow_pauses::LimitedClient;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::client::{NsqdError, http_port};
 use crate::nsqd::owner::ListingState;
-
-/// After this time, an nsqd with many topics goes to the back of the queue.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::scheduler::{PriorListing, Task, TaskResult, Time};
+use crate::nsqd::visits::visit::Visitor;
 
 /// How long a member whose registry may be old leaves a repair to the other members, and tries to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,76 +34,13 @@ const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// multiply the time for which an nsqd with many topics stays unlisted.
 const CONFIRMATION_TTL: Duration = Duration::from_millis(250);
 
-/// Carries out a visit, and reports its end to the scheduler.
-pub(super) async fn run<E: Environment>(repair: Arc<ChannelRepair<E>>, visit: Visit) {
-    let mut visitor = Visitor {
-        repair: &repair,
-        visit: &visit,
-        client: None,
-        registry: Confirmation {
-            environment: &repair.environment,
-            last: None,
-        },
-    };
-    let error = visitor.repair_topics().await.err();
-    let result = match &error {
-        Some(error) => VisitResult::Failed(error.to_string()),
-        None if visitor.client.is_some() => VisitResult::Succeeded,
-        None => VisitResult::NotNeeded,
-    };
-    if error.is_some() {
-        repair.metrics.record_repair(RepairResult::Failed);
-    }
-    let has_changed = repair.update(|scheduler, now| scheduler.end_visit(now, visit.key, result));
-    // Only now, because nothing more is withheld once the scheduler knows of the failure.
-    if let Some(session) = visit.key.session().filter(|_| error.is_some()) {
-        repair.list_unrepaired(session);
-    }
-    let nsqd = visit.target.nsqd.address();
-    match error {
-        // The limit on the number of keys keeps a firewall in front of a whole fleet from flooding the log.
-        Some(error) if has_changed && repair.warnings.allows(&nsqd) => tracing::warn!(
-            nsqd,
-            %error,
-            "cannot repair the channels of an nsqd, so its new topics can miss messages; listing it all the same, and retrying"
-        ),
-        None if has_changed => {
-            tracing::info!(nsqd, "the channels of an nsqd can be repaired again");
-        }
-        _ => {}
-    }
-}
-
-struct Visitor<'a, E: Environment> {
-    repair: &'a ChannelRepair<E>,
-    visit: &'a Visit,
-    /// With the time at which it connected, which it does only when a topic needs that.
-    client: Option<(Arc<E::Client>, Instant)>,
-    registry: Confirmation<'a, E>,
-}
-
 impl<E: Environment> Visitor<'_, E> {
-    async fn repair_topics(&mut self) -> Result<(), NsqdError> {
-        if self.visit.is_check {
-            self.connect().await?;
-        }
-        for topic in &self.visit.topics {
-            self.run_task(topic).await?;
-            self.check_retirement(topic).await?;
-            if self
-                .client
-                .as_ref()
-                .is_some_and(|(_, connected_at)| connected_at.elapsed() >= TURN_TIMEOUT)
-            {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    async fn run_task(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
-        let (repair, key) = (self.repair, self.visit.key);
-        let task = || repair.update(|scheduler, now| scheduler.task(now, key, topic));
+    pub(in crate::nsqd::visits) async fn run_task(
+        &mut self,
+        topic: &Arc<str>,
+    ) -> Result<(), NsqdError> {
+        let (visits, key) = (self.visits, self.visit.key);
+        let task = || visits.update(|scheduler, now| scheduler.task(now, key, topic));
         if let Some(task) = task().filter(Task::may_have_messages) {
             self.wait_for_registry(task.new_since.unwrap_or(task.started_at))
                 .await;
@@ -117,63 +50,23 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(());
         };
         let result = self.repair_topic(&task).await?;
-        repair.update(|scheduler, now| {
+        visits.update(|scheduler, now| {
             if scheduler.finish_task(now, key, &task, result)
                 && let Some(session) = key.session()
             {
-                repair.environment.stop_withholding(session, topic);
+                visits.environment.stop_withholding(session, topic);
             }
         });
-        Ok(())
-    }
-
-    /// Lets the owner delete the channels of a topic that were retired on this nsqd.
-    async fn check_retirement(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
-        let (repair, key) = (self.repair, self.visit.key);
-        let check =
-            repair.update(|scheduler, now| scheduler.take_retirement_check(now, key, topic));
-        let Some((check, session)) = check.zip(key.session()) else {
-            return Ok(());
-        };
-        let client = self.connect().await?;
-        let response = repair.environment.topic_stats(&client, topic).await?;
-        match check.evaluate(topic, &response) {
-            Finding::Retired(channels) => {
-                for channel in channels {
-                    repair
-                        .environment
-                        .retire_channel(session, (topic.clone(), Some(channel)));
-                }
-            }
-            Finding::MayBeDraining(check) => repair.update(|scheduler, now| {
-                scheduler.repeat_retirement_check(
-                    now + DRAIN_CHECK_DELAY,
-                    key,
-                    topic.clone(),
-                    check,
-                );
-            }),
-            Finding::NoEvidence => {}
-        }
         Ok(())
     }
 
     /// An old registry would bring back a deleted channel, and leave out a new one.
     async fn wait_for_registry(&mut self, due_at: Time) {
         while !self.registry.confirm(CONFIRMATION_TTL).await
-            && self.repair.now() < due_at + CATCH_UP_TIMEOUT
+            && self.visits.now() < due_at + CATCH_UP_TIMEOUT
         {
             sleep(CONFIRM_RETRY_DELAY).await;
         }
-    }
-
-    async fn connect(&mut self) -> Result<Arc<E::Client>, NsqdError> {
-        if let Some((client, _)) = &self.client {
-            return Ok(client.clone());
-        }
-        let client = Arc::new(self.repair.environment.connect(&self.visit.target).await?);
-        self.client = Some((client.clone(), Instant::now()));
-        Ok(client)
     }
 
     async fn repair_topic(&mut self, task: &Task) -> Result<TaskResult, NsqdError> {
@@ -181,7 +74,7 @@ impl<E: Environment> Visitor<'_, E> {
         if task.waits_for_room() {
             return Ok(TaskResult::NoRoom);
         }
-        let environment = &self.repair.environment;
+        let environment = &self.visits.environment;
         // This data path may be a copy, which must not touch the nsqds of its original.
         let is_stored_note = self.visit.key.session().is_none();
         if is_stored_note && !is_connected(environment, &self.visit.target.producer_id()) {
@@ -255,7 +148,7 @@ impl<E: Environment> Visitor<'_, E> {
     }
 
     fn record_stays_empty(&self, task: &Task) {
-        self.repair
+        self.visits
             .update(|scheduler, _| scheduler.record_stays_empty(self.visit.key, &task.topic));
     }
 
@@ -265,7 +158,7 @@ impl<E: Environment> Visitor<'_, E> {
         stats: &TopicStats,
         resumes_pause: bool,
     ) -> RegistryChannels {
-        let environment = &self.repair.environment;
+        let environment = &self.visits.environment;
         let lacking: Vec<&Arc<str>> = task
             .gap
             .iter()
@@ -293,7 +186,7 @@ impl<E: Environment> Visitor<'_, E> {
     }
 
     fn topic_history(&self, task: &Task) -> Option<TopicHistory> {
-        let (environment, session) = (&self.repair.environment, self.visit.key.session()?);
+        let (environment, session) = (&self.visits.environment, self.visit.key.session()?);
         let (_, now) = environment.member_and_time()?;
         environment.read_owner(|owner, db| {
             // An earlier visit may have failed, and listed the topic. Only one that still waits is known to be unlisted.
@@ -319,12 +212,12 @@ impl<E: Environment> Visitor<'_, E> {
 
     /// Returns `None` if the registry has not loaded.
     async fn listed_channels(&self, task: &Task) -> Option<BTreeSet<String>> {
-        match durable_channels(&self.repair.environment, &task.topic).await {
+        match durable_channels(&self.visits.environment, &task.topic).await {
             Ok(listed) => Some(listed),
             Err(NoChannelList::NotLoaded) => None,
             Err(NoChannelList::TooManyChannels) => {
                 if task.new_since.is_some() {
-                    self.repair
+                    self.visits
                         .record_skipped(&task.topic, "the topic has too many channels");
                 }
                 Some(BTreeSet::new())
@@ -339,9 +232,9 @@ impl<E: Environment> Visitor<'_, E> {
             .key
             .session()
             .filter(|_| task.new_since.is_some())
-            && self.repair.environment.serve_withheld(session, &task.topic)
+            && self.visits.environment.serve_withheld(session, &task.topic)
         {
-            self.repair
+            self.visits
                 .record_skipped(&task.topic, "the registry has not loaded");
         }
     }
@@ -354,25 +247,25 @@ impl<E: Environment> Visitor<'_, E> {
         plan: &ChannelPlan,
         gets_undeclared: bool,
     ) -> Result<Option<Vec<String>>, NsqdError> {
-        let repair = self.repair;
+        let visits = self.visits;
         let key = self.visit.key;
         let topic = &task.topic;
-        let change = repair.changes.read().await;
+        let change = visits.changes.read().await;
         // The process could end before the unpause. Ending the task instead would list the topic unrepaired.
-        if repair.scheduler.lock().is_stopping() {
+        if visits.scheduler.lock().is_stopping() {
             drop(change);
             return std::future::pending().await;
         }
         if plan.needs_pause {
             // If this process dies from here on, the next one finishes the repair.
-            if !repair
+            if !visits
                 .update(|scheduler, now| scheduler.note_pause(now, key, topic, !gets_undeclared))
             {
                 // An error would end the visit before it reaches the topics that are still paused.
-                repair.record_skipped(topic, "there is no room to record another pause");
+                visits.record_skipped(topic, "there is no room to record another pause");
                 return Ok(None);
             }
-            repair.wait_until_saved().await;
+            visits.wait_until_saved().await;
         }
         let mut observer = Observer {
             registry: &mut self.registry,
@@ -382,7 +275,7 @@ impl<E: Environment> Visitor<'_, E> {
         };
         let client = LimitedClient {
             client,
-            permits: &repair.slow_pause_permits,
+            permits: &visits.slow_pause_permits,
             http_port: http_port(&self.visit.target.nsqd),
         };
         let result = execute(&client, plan, &mut observer).await;
@@ -391,12 +284,12 @@ impl<E: Environment> Visitor<'_, E> {
                 .as_ref()
                 .err()
                 .map_or(PauseState::None, |error| error.pause);
-            repair.update(|scheduler, now| scheduler.record_pause(now, key, topic, state));
+            visits.update(|scheduler, now| scheduler.record_pause(now, key, topic, state));
         }
         let created = observer.created;
         result.map_err(|error| error.cause)?;
         if plan.needs_unpause || !created.is_empty() {
-            repair.metrics.record_repair(RepairResult::Repaired);
+            visits.metrics.record_repair(RepairResult::Repaired);
             let nsqd = self.visit.target.nsqd.address();
             tracing::info!(
                 nsqd,
@@ -410,13 +303,20 @@ impl<E: Environment> Visitor<'_, E> {
 }
 
 /// Confirms this member's registry with a quorum.
-struct Confirmation<'a, E> {
+pub(in crate::nsqd::visits) struct Confirmation<'a, E> {
     environment: &'a E,
     /// When the last attempt ended, and whether it succeeded.
     last: Option<(Instant, bool)>,
 }
 
-impl<E: Environment> Confirmation<'_, E> {
+impl<'a, E: Environment> Confirmation<'a, E> {
+    pub(in crate::nsqd::visits) fn new(environment: &'a E) -> Self {
+        Confirmation {
+            environment,
+            last: None,
+        }
+    }
+
     /// Reuses the result of an attempt that is younger than `max_age`.
     async fn confirm(&mut self, max_age: Duration) -> bool {
         if let Some((at, is_confirmed)) = self.last

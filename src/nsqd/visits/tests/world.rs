@@ -18,8 +18,8 @@ use super::nsqd::{Command, Fault, Nsqd, producer_id};
 use crate::config::NsqdAck;
 use crate::metrics::Metrics;
 use crate::nsqd::owner::ClosedBy;
-use crate::nsqd::repair::ChannelRepair;
-use crate::nsqd::repair::scheduler::{PauseNote, Target};
+use crate::nsqd::visits::Visits;
+use crate::nsqd::visits::scheduler::{PauseNote, Target};
 use crate::text::durations::to_millis;
 
 pub(super) const MAX_VISITS: usize = 8;
@@ -28,7 +28,7 @@ pub(super) const FIRST_CHANNEL: &str = "billing";
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 
-type Repair = Arc<ChannelRepair<SimulatedEnvironment>>;
+type SimulatedVisits = Arc<Visits<SimulatedEnvironment>>;
 
 /// A member's data path.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub(super) struct State {
     pub(super) has_consumers: bool,
     /// What must hold at every moment.
     pub(super) invariant: fn(&State),
-    processes: [Option<(Repair, JoinHandle<()>)>; MEMBERS],
+    processes: [Option<(SimulatedVisits, JoinHandle<()>)>; MEMBERS],
     next_tick_at: Instant,
     random: Random,
 }
@@ -89,7 +89,7 @@ impl World {
             state: Arc::new(Mutex::new(state)),
             changed: Arc::default(),
         };
-        (0..MEMBERS).for_each(|member| world.start_repair(member));
+        (0..MEMBERS).for_each(|member| world.start_visits(member));
         world
     }
 
@@ -107,23 +107,23 @@ impl World {
         self.changed.notify_one();
     }
 
-    pub(super) fn repair(&self, member: usize) -> Repair {
+    pub(super) fn visits(&self, member: usize) -> SimulatedVisits {
         let state = self.state();
-        let (repair, _) = state.processes[member].as_ref().unwrap();
-        repair.clone()
+        let (visits, _) = state.processes[member].as_ref().unwrap();
+        visits.clone()
     }
 
-    fn start_repair(&self, member: usize) {
+    fn start_visits(&self, member: usize) {
         let seed = self.state().random.between(0, 1_000);
         let environment = SimulatedEnvironment {
             world: self.clone(),
             member,
         };
-        let repair = ChannelRepair::new(environment, MAX_VISITS, seed, Arc::new(Metrics::new()));
+        let visits = Visits::new(environment, MAX_VISITS, seed, Arc::new(Metrics::new()));
         let notes = self.state().disks[member].notes.clone();
-        repair.restore_pauses(notes);
-        let task = tokio::spawn(repair.clone().run());
-        self.state().processes[member] = Some((repair, task));
+        visits.restore_pauses(notes);
+        let task = tokio::spawn(visits.clone().run());
+        self.state().processes[member] = Some((visits, task));
     }
 
     /// Kills a member, and starts it again.
@@ -132,7 +132,7 @@ impl World {
         task.abort();
         // Its visits must not reach the next process.
         assert!(task.await.unwrap_err().is_cancelled());
-        self.start_repair(member);
+        self.start_visits(member);
         let mut state = self.state();
         state.cluster.restart(member, load_time);
         state.cluster.replicate();
@@ -191,7 +191,7 @@ impl World {
         });
         let session = session.unwrap();
         drop(state);
-        self.repair(member).open(session, target);
+        self.visits(member).open(session, target);
     }
 
     /// Connects an nsqd to the running members in its list that it can reach.
@@ -259,7 +259,7 @@ impl World {
         let Some(session) = self.state().nsqds[nsqd].sessions[member].take() else {
             return;
         };
-        self.repair(member).close(session);
+        self.visits(member).close(session);
         self.state()
             .cluster
             .command(member, |owner, now, db, can_commit| {
@@ -282,10 +282,10 @@ impl World {
         let Some(session) = self.state().nsqds[nsqd].sessions[member] else {
             return;
         };
-        let repair = self.repair(member);
+        let visits = self.visits(member);
         match command {
             Command::Register(topic, channel) => {
-                if !repair.withholds(session, topic, channel.as_deref()) {
+                if !visits.withholds(session, topic, channel.as_deref()) {
                     self.state()
                         .cluster
                         .command(member, |owner, now, db, can_commit| {
@@ -300,7 +300,7 @@ impl World {
                 }
             }
             Command::Unregister(topic, channel) => {
-                repair.unregister(session, topic, channel.as_deref());
+                visits.unregister(session, topic, channel.as_deref());
                 self.state()
                     .cluster
                     .command(member, |owner, now, db, can_commit| {
@@ -313,7 +313,7 @@ impl World {
                     .command(member, |owner, now, db, can_commit| {
                         owner.ping(now, session, db, can_commit)
                     });
-                repair.ping(session);
+                visits.ping(session);
             }
         }
     }
@@ -375,9 +375,9 @@ impl State {
             nsqd.next_ping_at = now + PING_INTERVAL;
             nsqd.commands.push_back(Command::Ping);
         }
-        for (repair, task) in self.processes.iter().flatten() {
+        for (visits, task) in self.processes.iter().flatten() {
             assert!(!task.is_finished(), "a member has broken a rule");
-            assert!(repair.scheduler.lock().counts(0).visits <= MAX_VISITS);
+            assert!(visits.scheduler.lock().counts(0).visits <= MAX_VISITS);
         }
     }
 

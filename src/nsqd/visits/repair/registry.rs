@@ -6,8 +6,8 @@ use raftlookupd_raft::storage::registry::db::{GapFilter, GapScan, RegistrationDb
 use raftlookupd_raft::storage::registry::values::{ProducerId, is_ephemeral};
 use tokio::task::yield_now;
 
-use super::environment::Environment;
-use super::scheduler::FoundGaps;
+use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::scheduler::FoundGaps;
 
 /// How many channels are read while the registry is locked.
 const CHANNELS_PER_PAGE: usize = 1_024;
@@ -20,20 +20,20 @@ const MAX_GAPS: usize = 200_000;
 
 /// Why this member cannot say which channels a topic needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoChannelList {
+pub(in crate::nsqd::visits) enum NoChannelList {
     NotLoaded,
     TooManyChannels,
 }
 
 /// Examines only the first channels, because a command must not wait. The visit examines them all.
-pub(super) fn may_have_durable_channel(db: &RegistrationDb, topic: &str) -> bool {
+pub(in crate::nsqd::visits) fn may_have_durable_channel(db: &RegistrationDb, topic: &str) -> bool {
     db.channels(topic).is_some_and(|mut channels| {
         channels.len() > CHANNELS_PER_PAGE || channels.any(|channel| !is_ephemeral(channel))
     })
 }
 
 /// The durable channels that this member's registry lists for a topic.
-pub(super) async fn durable_channels(
+pub(in crate::nsqd::visits) async fn durable_channels(
     environment: &impl Environment,
     topic: &str,
 ) -> Result<BTreeSet<String>, NoChannelList> {
@@ -61,7 +61,10 @@ pub(super) async fn durable_channels(
 }
 
 /// Whether a topic has exactly one channel, counting ephemeral ones, and that channel is not declared.
-pub(super) fn has_single_undeclared_channel(environment: &impl Environment, topic: &str) -> bool {
+pub(in crate::nsqd::visits) fn has_single_undeclared_channel(
+    environment: &impl Environment,
+    topic: &str,
+) -> bool {
     let query = |db: &RegistrationDb| {
         db.channels(topic).is_some_and(|mut channels| {
             channels.len() == 1 && channels.all(|channel| !db.is_declared(topic, channel))
@@ -70,30 +73,44 @@ pub(super) fn has_single_undeclared_channel(environment: &impl Environment, topi
     environment.read_registry(query) == Some(true)
 }
 
-pub(super) fn is_listed(environment: &impl Environment, topic: &str, channel: &str) -> bool {
+pub(in crate::nsqd::visits) fn is_listed(
+    environment: &impl Environment,
+    topic: &str,
+    channel: &str,
+) -> bool {
     environment.read_registry(|db| db.shared_key(topic, Some(channel)).is_some()) == Some(true)
 }
 
 /// Whether the registry shows a session of an nsqd at any member.
-pub(super) fn is_connected(environment: &impl Environment, nsqd: &ProducerId) -> bool {
+pub(in crate::nsqd::visits) fn is_connected(
+    environment: &impl Environment,
+    nsqd: &ProducerId,
+) -> bool {
     environment.read_registry(|db| db.members_of(nsqd).is_empty()) == Some(false)
 }
 
 /// Whether every nsqd with the topic should have the channel. A declaration outlasts the channel's deletion.
-pub(super) fn is_gap_channel(environment: &impl Environment, topic: &str, channel: &str) -> bool {
+pub(in crate::nsqd::visits) fn is_gap_channel(
+    environment: &impl Environment,
+    topic: &str,
+    channel: &str,
+) -> bool {
     is_listed(environment, topic, channel)
         && environment.read_registry(|db| db.is_declared(topic, channel)) == Some(true)
 }
 
 /// Searches the registry for gaps, unless it had none and has not changed since.
 #[derive(Default)]
-pub(super) struct GapFinder {
+pub(in crate::nsqd::visits) struct GapFinder {
     revision_without_gaps: Option<Revision>,
 }
 
 impl GapFinder {
     /// The declared and listed channels that the nsqds of this member have not registered.
-    pub(super) async fn find(&mut self, environment: &impl Environment) -> FoundGaps {
+    pub(in crate::nsqd::visits) async fn find(
+        &mut self,
+        environment: &impl Environment,
+    ) -> FoundGaps {
         let mut found = FoundGaps::new();
         let Some((member, now)) = environment.member_and_time() else {
             return found;

@@ -13,16 +13,16 @@ use crate::nsqd::client::channels::TopicRequests;
 use crate::nsqd::client::{NsqdError, WORK_TIMEOUT};
 
 /// The timeout of a member's pause and unpause.
-pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(in crate::nsqd::visits) const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One in this many visits may wait for longer than [`WORK_TIMEOUT`].
-pub(super) const SLOW_SHARE_DIVISOR: usize = 2;
+pub(in crate::nsqd::visits) const SLOW_SHARE_DIVISOR: usize = 2;
 
 /// A client that needs a permit to wait for longer than [`WORK_TIMEOUT`].
-pub(super) struct LimitedClient<'a, C> {
-    pub(super) client: &'a C,
-    pub(super) permits: &'a Semaphore,
-    pub(super) http_port: u16,
+pub(in crate::nsqd::visits) struct LimitedClient<'a, C> {
+    pub(in crate::nsqd::visits) client: &'a C,
+    pub(in crate::nsqd::visits) permits: &'a Semaphore,
+    pub(in crate::nsqd::visits) http_port: u16,
 }
 
 impl<C: TopicRequests> TopicRequests for LimitedClient<'_, C> {

@@ -329,7 +329,7 @@ async fn addresses_that_an_nsqd_cannot_reach_are_tried_ever_more_rarely_and_neve
         world.run_for(500).await;
     }
     for member in 1..MEMBERS {
-        world.repair(member).stop().await;
+        world.visits(member).stop().await;
     }
     assert_eq!(lookupds(&world), [v1_address(0)]);
 }

@@ -13,7 +13,7 @@ use raftlookupd_raft::NodeHandle;
 use tokio::time::timeout;
 
 use super::environment::Environment;
-use super::{ChannelRepair, Target};
+use super::{Target, Visits};
 use crate::net::address::join_host_port;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::handle::OwnerHandle;
@@ -22,7 +22,7 @@ use rules::Check;
 /// How long all checks together may delay the first lookups.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl ChannelRepair {
+impl Visits {
     /// Unlists this member's emptied nsqds. Call it before the registry is served: until then there are no visits, so the
     /// checks can use the files of all `max_visits`.
     pub(crate) async fn unlist_emptied_nsqds(

@@ -18,7 +18,7 @@ use raftlookupd_raft::storage::registry::values::{
     HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral,
 };
 
-use crate::nsqd::repair::rules::has_restarted;
+use crate::nsqd::visits::repair::rules::has_restarted;
 
 /// How many of an nsqd's names are searched for durable channels.
 const MAX_NAMES: usize = 128;

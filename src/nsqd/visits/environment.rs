@@ -1,4 +1,4 @@
-//! Declares what the repair needs of the rest of the member, so that the tests can simulate all of it.
+//! Declares what the visits need of the rest of the member, so that the tests can simulate all of it.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use super::nsqd::{Command, Fault, producer_id};
 use super::world::{MAX_VISITS, World};
 use crate::nsqd::client::channels::PauseState;
 use crate::nsqd::owner::ReceiptScope;
-use crate::nsqd::repair::scheduler::NsqdKey;
+use crate::nsqd::visits::scheduler::NsqdKey;
 
 const REGISTRY: &str = "orders/billing! orders/shipping";
 
@@ -95,7 +95,7 @@ async fn only_later_reads_in_its_scope_wait_for_a_withheld_register_and_only_bri
     world.run_for(300).await;
     world.state().nsqds[nsqd].create_topic("orders", &[]);
     world.run_for(250).await;
-    assert_eq!(world.repair(0).counts().withheld, 1);
+    assert_eq!(world.visits(0).counts().withheld, 1);
     assert_eq!(
         wait_of(ReceiptScope::All, now()),
         None,
@@ -118,7 +118,7 @@ async fn an_nsqd_that_needs_nothing_is_only_checked_and_not_at_once() {
     assert_eq!(take_requests(&world, nsqd), "");
     world.state().nsqds[nsqd].fault = Fault::Hangs;
     world.run_for(7_000).await;
-    assert_eq!(world.repair(0).status().unreachable[0].nsqd, "nsqd:0");
+    assert_eq!(world.visits(0).status().unreachable[0].nsqd, "nsqd:0");
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,7 +273,7 @@ async fn nothing_is_withheld_from_a_failing_nsqd_and_a_retry_repairs_it() {
     world.run_for(2_000).await;
     assert_no_message_is_missed(&world, nsqd);
     assert_eq!(world.state().nsqds[nsqd].channels("mails"), ["billing"]);
-    assert_eq!(world.repair(0).counts().unreachable_nsqds, 0);
+    assert_eq!(world.visits(0).counts().unreachable_nsqds, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -283,7 +283,7 @@ async fn dead_nsqds_do_not_hold_up_a_new_one() {
         start_bare_nsqd(&world, Fault::Hangs);
     }
     world.run_for(45_000).await;
-    assert_eq!(world.repair(0).counts().visits, MAX_VISITS / 4);
+    assert_eq!(world.visits(0).counts().visits, MAX_VISITS / 4);
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(1_000).await;
     assert_no_message_is_missed(&world, nsqd);
@@ -304,7 +304,7 @@ async fn nsqds_with_many_topics_take_turns_with_a_new_one() {
     let nsqd = start_bare_nsqd(&world, Fault::None);
     world.run_for(2_500).await;
     assert_no_message_is_missed(&world, nsqd);
-    assert!(world.repair(0).counts().withheld > 0);
+    assert!(world.visits(0).counts().withheld > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -343,7 +343,7 @@ async fn a_topic_without_room_for_its_note_is_listed_and_repaired_once_there_is_
     let nsqd = start_bare_nsqd(&world, Fault::None);
     let key = NsqdKey::Session(world.state().nsqds[nsqd].sessions[0].unwrap());
     // These pauses have had no response, so their notes stay for 30 seconds.
-    world.repair(0).update(|scheduler, now| {
+    world.visits(0).update(|scheduler, now| {
         for topic in (0..100).map(|number| format!("lost{number}").into()) {
             if scheduler.note_pause(now, key, &topic, true) {
                 scheduler.record_pause(now, key, &topic, PauseState::MayArriveLate);
@@ -389,7 +389,7 @@ async fn a_member_whose_stop_has_timed_out_pauses_nothing_more() {
     start_bare_nsqd(&world, Fault::HangsHalfway);
     let slow = start_bare_nsqd(&world, Fault::IsSlow);
     world.run_for(2_000).await;
-    world.repair(0).stop().await;
+    world.visits(0).stop().await;
     world.run_for(15_000).await;
     assert_eq!(take_requests(&world, slow), "info, stats orders");
 }
@@ -479,7 +479,7 @@ async fn a_member_that_stops_at_any_moment_leaves_no_pause_and_no_note() {
         let world = World::start(millis, REGISTRY);
         let nsqd = start_bare_nsqd(&world, Fault::None);
         world.run_for(millis).await;
-        world.repair(0).stop().await;
+        world.visits(0).stop().await;
         for _ in 0..10 {
             assert!(
                 !world.state().nsqds[nsqd].topics["orders"].paused
@@ -599,7 +599,7 @@ async fn one_session_cannot_have_more_than_its_share_withheld() {
     }
     world.state().nsqds[nsqd].create_topic("last", &[]);
     world.run_for(20).await;
-    assert_eq!(world.repair(0).counts().withheld, 10_000);
+    assert_eq!(world.visits(0).counts().withheld, 10_000);
     assert!(world.state().is_listed(0, nsqd, "last"));
 }
 
@@ -794,7 +794,7 @@ async fn a_withheld_topic_stays_deleted_unless_its_register_may_be_newer() {
         world.state().cluster.nodes[0].is_cut_off = false;
         world.run_for(10_000).await;
         assert_eq!(world.state().is_listed(0, nsqd, "orders"), is_member_behind);
-        assert_eq!(world.repair(0).counts().withheld, 0);
+        assert_eq!(world.visits(0).counts().withheld, 0);
     }
 }
 
@@ -968,13 +968,14 @@ async fn another_session_of_its_address_does_not_unlist_a_withheld_topic() {
     for _ in 0..100 {
         world.run_for(10).await;
     }
-    assert_eq!(world.repair(0).counts().withheld, 0);
+    assert_eq!(world.visits(0).counts().withheld, 0);
 }
 
 #[test]
 fn a_pause_of_the_process_delays_the_next_search_for_gaps_by_ten_seconds_at_most() {
     for (elapsed_ms, seconds) in [(1, 1), (200, 4), (4_000, 10), (3_600_000, 10)] {
-        let interval = crate::nsqd::repair::gap_scan_interval(Duration::from_millis(elapsed_ms));
+        let interval =
+            crate::nsqd::visits::repair::gap_scan_interval(Duration::from_millis(elapsed_ms));
         assert_eq!(interval, Duration::from_secs(seconds));
     }
 }

@@ -16,7 +16,7 @@ use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::nsqd::repair::scheduler::Time;
+use crate::nsqd::visits::scheduler::Time;
 
 /// Longer than a member's restart and its nsqds' reconnection, which must change no list.
 pub(super) const ADOPTION_DELAY: Duration = Duration::from_secs(45);
@@ -137,7 +137,7 @@ impl Wait {
 
 /// The nsqds that are stranded, or that have this member's address. The registry has them all, which bounds their number.
 #[derive(Debug, Default)]
-pub(in crate::nsqd::repair) struct Candidates {
+pub(in crate::nsqd::visits) struct Candidates {
     waits: BTreeMap<ProducerId, Wait>,
     additions: BTreeMap<ProducerId, Addition>,
     due: VecDeque<Attempt>,
