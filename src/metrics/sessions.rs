@@ -56,7 +56,7 @@ pub(crate) struct SessionCounts {
     /// Attachments, topics and channels that could not be committed in time.
     pub(crate) pending: usize,
     /// Names that this member may be about to delete.
-    pub(crate) leftovers: usize,
+    pub(crate) member_deletions: usize,
     /// Kinds of responses whose pending registrations are cached.
     pub(crate) cached_scans: usize,
 }
@@ -113,7 +113,7 @@ impl SessionMetrics {
         encoder.gauge(
             "nsqlookup_pending_deletions",
             "Topics and channels that this member is about to delete, because they were deleted on their last nsqd or revived",
-            counts.leftovers,
+            counts.member_deletions,
         );
         encoder.gauge(
             "nsqlookup_pending_cache_entries",

@@ -45,7 +45,7 @@
 //! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
-//! | leftover | it was deleted on its last nsqd, or revived by this member's late event | `leftovers` | after 15 s, is due or waits for the nsqd's statistics | stays | ends, unless it is due | ends |
+//! | due for a member deletion | it was deleted on its last nsqd, or revived by this member's late event | `member_deletions` | after 15 s, is due or waits for the nsqd's statistics | stays | ends, unless it is due | ends |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
 //!
 //! # Where things are decided
@@ -63,7 +63,7 @@
 //! | Which event comes next for a producer? | `find_change` in `batches/reconcile` |
 //! | Does a deletion wait for a receipt? | `undecided_registers` in `receipts/deletions` |
 //! | What does an applied deletion do? | `on_deleted` in `batches/applied` |
-//! | When does this member delete a name by itself? | the table in `leftovers` |
+//! | When does this member delete a name by itself? | the table in `member_deletions` |
 //! | When do the channels of an ephemeral topic outlive it? | the table in `ephemeral_topics` |
 //! | When does an nsqd of an earlier incarnation go? | `detach_abandoned` in `inherited` |
 //! | What does a member list after its address has changed? | the tables in `new_address` |
@@ -112,7 +112,7 @@ mod ephemeral_topics;
 mod grace_period;
 mod inherited;
 mod invariants;
-mod leftovers;
+mod member_deletions;
 mod new_address;
 mod outage;
 mod producer;
@@ -137,7 +137,7 @@ use batches::Batches;
 use ephemeral_topics::LackedTopics;
 pub(crate) use grace_period::RECONNECT_GRACE_PERIOD;
 use inherited::InheritedAttachments;
-use leftovers::Leftovers;
+use member_deletions::MemberDeletions;
 use new_address::NewAddress;
 use outage::OutageState;
 pub use outage::pending::{PendingNsqd, PendingRegistrations, PendingScan, PendingScope};
@@ -175,7 +175,7 @@ pub struct Owner {
     /// When reads stop waiting for the last withheld REGISTER.
     reads_wait_until: MonotonicTime,
     outage: OutageState,
-    leftovers: Leftovers,
+    member_deletions: MemberDeletions,
     lacked_topics: LackedTopics,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
@@ -218,7 +218,7 @@ impl Owner {
             receipts: ReceiptQueue::default(),
             reads_wait_until: Duration::ZERO,
             outage: OutageState::default(),
-            leftovers: Leftovers::default(),
+            member_deletions: MemberDeletions::default(),
             lacked_topics: LackedTopics::default(),
             check_cursor: None,
             effects: Vec::new(),
@@ -274,7 +274,7 @@ impl Owner {
         self.batches.abandon_in_flight(now.monotonic);
         if replaced {
             self.producers.clear();
-            self.leftovers = Leftovers::default();
+            self.member_deletions = MemberDeletions::default();
             self.dequeue_forgotten();
             self.waiting.clear();
             let sessions = self.sessions.take_all();
@@ -431,9 +431,9 @@ pub enum Effect {
     /// An nsqd spends most of its time waiting for commits. Reported once for each session.
     NsqdHeldUp(ProducerId),
     /// A name was deleted from the registry: because it was deleted on this nsqd, or because this member had revived it.
-    LeftoverDeleted(SharedRegistrationKey, Option<Arc<ProducerId>>),
+    MemberDeletionApplied(SharedRegistrationKey, Option<Arc<ProducerId>>),
     /// A name that was deleted stays in the registry, because too many others wait for their deletion.
-    TooManyLeftovers,
+    TooManyMemberDeletions,
 }
 
 /// Who has ended a connection.
@@ -476,7 +476,7 @@ pub struct OwnerCounts {
     /// Attachments, topics and channels that could not be committed in time.
     pub pending: usize,
     /// Names that this member may be about to delete.
-    pub leftovers: usize,
+    pub member_deletions: usize,
 }
 
 impl Owner {
@@ -498,7 +498,7 @@ impl Owner {
                 db.inherited_count(local.member, local.incarnation)
             }),
             pending: db.map_or(0, |db| self.count_pending(db)),
-            leftovers: self.leftovers.len(),
+            member_deletions: self.member_deletions.len(),
         }
     }
 }

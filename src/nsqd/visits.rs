@@ -2,7 +2,7 @@
 //!
 //! - `repair` gives a topic its channels.
 //! - `adoption` adds this member to the lookupds of an nsqd whose members are all away, and withdraws it again.
-//! - `retirement` decides whether a channel that an nsqd has unregistered was retired, so that the owner deletes it. PURE.
+//! - `member_deletions` decides whether a channel that an nsqd has unregistered was deleted there for good. PURE.
 //! - `emptied` finds the nsqds that have lost their disks while no member ran.
 //!
 //! They share these parts:
@@ -20,8 +20,8 @@ mod connector;
 pub(crate) mod emptied;
 mod environment;
 pub(crate) mod live;
+mod member_deletions;
 pub(crate) mod repair;
-mod retirement;
 mod scheduler;
 mod visit;
 
@@ -117,7 +117,7 @@ impl<E: Environment> Visits<E> {
     pub(crate) fn ping(&self, session: SessionId) {
         let channels = self.environment.take_channels_to_check(session);
         if !channels.is_empty() {
-            self.update(|scheduler, now| scheduler.check_retirements(now, session, channels));
+            self.update(|scheduler, now| scheduler.check_deletions(now, session, channels));
         }
     }
 

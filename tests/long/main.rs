@@ -61,9 +61,9 @@ mod nsqd {
     mod client_libraries;
     mod connections;
     mod liveness;
+    mod member_deletions;
     mod messages;
     mod outages;
     mod real_nsqd;
     mod reconnect_storm;
-    mod retirements;
 }

@@ -20,7 +20,7 @@
 //! - With receipts and healthy members, no earlier REGISTER undoes a deletion at any member ([`deletions`]).
 //! - A command, timeout or tick that changes the pending registrations also changes their [`revision`].
 //! - Ephemeral names are removed with their last claim, and no other name goes that nobody has deleted ([`losses`]).
-//! - A member deletes a name only if it was deleted on its last nsqd, or revived after a deletion ([`leftovers`]), and
+//! - A member deletes a name only if it was deleted on its last nsqd, or revived after a deletion ([`member_deletions`]), and
 //!   never one that is pinned or declared ([`pins`]).
 //! - After each step, the owner's own invariants hold.
 //! - All registries are equal at the same log index.
@@ -35,8 +35,8 @@ mod actions;
 mod checks;
 mod connection;
 mod deletions;
-mod leftovers;
 mod losses;
+mod member_deletions;
 mod names;
 mod node;
 mod nsqd;
@@ -58,7 +58,7 @@ use std::time::Instant;
 
 use actions::{
     Conditions, TimedAction, generate_actions, generate_deletions_on_nsqds,
-    generate_raced_retirements, generate_racing_deletions,
+    generate_raced_member_deletions, generate_racing_deletions,
 };
 use raftlookupd::config::NsqdAck;
 use raftlookupd_test_kit::sample;
@@ -165,7 +165,7 @@ fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
             ..Conditions::from_seed(seed)
         };
         let mut world = world::run(conditions, generate_deletions_on_nsqds(seed), false);
-        world.check_no_leftovers();
+        world.check_member_deletions_are_done();
         if let Some(Violation { kind, text }) = world.violation {
             panic!("seed {seed}: {kind}: {text}");
         }
@@ -175,7 +175,7 @@ fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
 #[test]
 fn a_use_outlasts_the_deletion_that_it_races_sampled() {
     for seed in 0..sample::count(5, 40) {
-        let actions = generate_raced_retirements(seed);
+        let actions = generate_raced_member_deletions(seed);
         if let Some(Violation { kind, text }) = failure_of(Conditions::from_seed(seed), &actions) {
             panic!("seed {seed}: {kind}: {text}");
         }

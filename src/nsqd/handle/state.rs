@@ -127,8 +127,8 @@ impl OwnerState {
                 Effect::Abandoned { count } => self.count_abandoned(count),
                 Effect::Unlisted(producers) => log_unlisted(&producers),
                 Effect::NsqdHeldUp(producer) => self.log_held_up(&producer),
-                Effect::LeftoverDeleted(name, nsqd) => log_deletion(&name, nsqd.as_deref()),
-                Effect::TooManyLeftovers => self.log_too_many_leftovers(),
+                Effect::MemberDeletionApplied(name, nsqd) => log_deletion(&name, nsqd.as_deref()),
+                Effect::TooManyMemberDeletions => self.log_too_many_member_deletions(),
             }
         }
     }
@@ -169,8 +169,8 @@ impl OwnerState {
         }
     }
 
-    fn log_too_many_leftovers(&self) {
-        if self.warnings.allows("leftovers") {
+    fn log_too_many_member_deletions(&self) {
+        if self.warnings.allows("member_deletions") {
             tracing::warn!(
                 "too many channels were deleted on the nsqds at once, so some stay in the registry; \
                  `raftlookupd idle` lists them"

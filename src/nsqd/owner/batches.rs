@@ -59,7 +59,7 @@ struct InFlightBatch {
     unconfirmed: Vec<(Arc<ProducerId>, SharedRegistrationKey)>,
     /// The orphans that this batch creates, after its changes.
     orphans: Vec<SharedRegistrationKey>,
-    /// Whether it ends with the deletions of leftovers.
+    /// Whether it ends with member deletions.
     has_deletions: bool,
     started: SampleStart,
     /// When the batch became known to be committed, and the waiting commands got their replies.
@@ -185,7 +185,7 @@ impl Owner {
             || !self.receipts.is_empty()
             || self.can_create_orphans()
             || self.has_nsqds_to_close()
-            || self.can_delete_leftovers())
+            || self.can_propose_deletions())
             && self.batches.has_room()
     }
 
@@ -193,7 +193,7 @@ impl Owner {
     fn can_create_orphans(&self) -> bool {
         self.outage.orphans().is_due()
             && !self.batches.was_removals_only
-            && !self.leftovers.is_deleting()
+            && !self.member_deletions.is_deleting()
     }
 
     /// Whether any change waits to be proposed or applied.

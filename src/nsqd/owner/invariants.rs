@@ -18,7 +18,7 @@ impl Owner {
         self.check_receipt_invariants();
         self.check_waiting_invariants();
         self.check_outage_invariants();
-        self.leftovers
+        self.member_deletions
             .check_invariants(|session| self.sessions.get(&session).is_some());
     }
 

@@ -48,8 +48,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::take_channels_to_check`].
     fn take_channels_to_check(&self, session: SessionId) -> Vec<SharedRegistrationKey>;
 
-    /// See [`Owner::retire_channel`].
-    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey);
+    /// See [`Owner::confirm_deletion`].
+    fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey);
 
     /// See [`Owner::set_adopter_close`].
     fn set_adopter_close(&self, id: &ProducerId, close: Close);

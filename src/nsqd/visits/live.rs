@@ -119,8 +119,8 @@ impl Environment for LiveEnvironment {
         self.owner.take_channels_to_check(session)
     }
 
-    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey) {
-        self.owner.retire_channel(session, name);
+    fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey) {
+        self.owner.confirm_deletion(session, name);
     }
 
     fn set_adopter_close(&self, id: &ProducerId, close: Close) {

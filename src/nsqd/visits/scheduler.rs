@@ -32,7 +32,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
-use super::retirement::RetirementCheck;
+use super::member_deletions::DeletionCheck;
 use crate::api::Producer;
 use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
@@ -292,19 +292,19 @@ impl Scheduler {
     }
 
     /// Handles a PING after which these channels wait for the nsqd's statistics.
-    pub(super) fn check_retirements(
+    pub(super) fn check_deletions(
         &mut self,
         now: Time,
         session: SessionId,
         channels: Vec<SharedRegistrationKey>,
     ) {
-        let mut checks: BTreeMap<Arc<str>, RetirementCheck> = BTreeMap::new();
+        let mut checks: BTreeMap<Arc<str>, DeletionCheck> = BTreeMap::new();
         for (topic, channel) in channels {
             checks.entry(topic).or_default().channels.extend(channel);
         }
         self.change(NsqdKey::Session(session), |nsqd| {
             for (topic, check) in checks {
-                nsqd.add_retirement_check(now, topic, check);
+                nsqd.add_deletion_check(now, topic, check);
             }
         });
     }
@@ -398,7 +398,7 @@ impl Scheduler {
             };
             // All members visit the nsqd at the same time. In different orders, they share the work instead of repeating it.
             visit.topics.shuffle(&mut self.random);
-            // Many checks of retired channels must not delay a topic that is withheld or paused.
+            // Many checks of deleted channels must not delay a topic that is withheld or paused.
             visit.topics.sort_by_key(|topic| !nsqd.has_work_for(topic));
             self.queue(priority).remove(&(at, key));
             self.visits.insert(key, priority);
@@ -443,23 +443,23 @@ impl Scheduler {
     }
 
     /// Takes the check of a topic's unregistered channels, if one is due. If it fails, the channels stay in the registry.
-    pub(super) fn take_retirement_check(
+    pub(super) fn take_deletion_check(
         &mut self,
         now: Time,
         key: NsqdKey,
         topic: &Arc<str>,
-    ) -> Option<RetirementCheck> {
-        self.change(key, |nsqd| nsqd.take_retirement_check(now, topic))?
+    ) -> Option<DeletionCheck> {
+        self.change(key, |nsqd| nsqd.take_deletion_check(now, topic))?
     }
 
-    pub(super) fn repeat_retirement_check(
+    pub(super) fn repeat_deletion_check(
         &mut self,
         at: Time,
         key: NsqdKey,
         topic: Arc<str>,
-        check: RetirementCheck,
+        check: DeletionCheck,
     ) {
-        self.change(key, |nsqd| nsqd.add_retirement_check(at, topic, check));
+        self.change(key, |nsqd| nsqd.add_deletion_check(at, topic, check));
     }
 
     /// Records that a visit leaves a topic without channels, which therefore needs no second look.

@@ -1,7 +1,7 @@
 //! Runs the repairs of three members against simulated nsqds, on a simulated clock.
 //!
 //! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
-//! drives them all. `adoptions`, `histories`, `pauses`, `processes` and `retirements` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
+//! drives them all. `adoptions`, `histories`, `pauses`, `processes` and `member_deletions` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
 
 mod adoption_scripts;
 mod adoptions;
@@ -11,9 +11,9 @@ mod cluster;
 mod driver;
 mod environment;
 mod histories;
+mod member_deletions;
 mod nsqd;
 mod pauses;
 mod processes;
-mod retirements;
 mod scripts;
 mod world;

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use super::Visits;
 use super::environment::Environment;
+use super::member_deletions::{DRAIN_CHECK_DELAY, Finding};
 use super::repair::topic::Confirmation;
-use super::retirement::{DRAIN_CHECK_DELAY, Finding};
 use super::scheduler::{Visit, VisitResult};
 use crate::metrics::RepairResult;
 use crate::nsqd::client::NsqdError;
@@ -68,7 +68,7 @@ impl<E: Environment> Visitor<'_, E> {
         }
         for topic in &self.visit.topics {
             self.run_task(topic).await?;
-            self.check_retirement(topic).await?;
+            self.check_deletion(topic).await?;
             if self
                 .client
                 .as_ref()
@@ -80,31 +80,25 @@ impl<E: Environment> Visitor<'_, E> {
         Ok(())
     }
 
-    /// Lets the owner delete the channels of a topic that were retired on this nsqd.
-    async fn check_retirement(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
+    /// Lets the owner delete the channels of a topic that were deleted on this nsqd.
+    async fn check_deletion(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
         let (visits, key) = (self.visits, self.visit.key);
-        let check =
-            visits.update(|scheduler, now| scheduler.take_retirement_check(now, key, topic));
+        let check = visits.update(|scheduler, now| scheduler.take_deletion_check(now, key, topic));
         let Some((check, session)) = check.zip(key.session()) else {
             return Ok(());
         };
         let client = self.connect().await?;
         let response = visits.environment.topic_stats(&client, topic).await?;
         match check.evaluate(topic, &response) {
-            Finding::Retired(channels) => {
+            Finding::Confirmed(channels) => {
                 for channel in channels {
                     visits
                         .environment
-                        .retire_channel(session, (topic.clone(), Some(channel)));
+                        .confirm_deletion(session, (topic.clone(), Some(channel)));
                 }
             }
             Finding::MayBeDraining(check) => visits.update(|scheduler, now| {
-                scheduler.repeat_retirement_check(
-                    now + DRAIN_CHECK_DELAY,
-                    key,
-                    topic.clone(),
-                    check,
-                );
+                scheduler.repeat_deletion_check(now + DRAIN_CHECK_DELAY, key, topic.clone(), check);
             }),
             Finding::NoEvidence => {}
         }

@@ -160,7 +160,7 @@ pub fn generate_actions(seed: u64) -> Vec<TimedAction> {
         } else if rng.percent_chance(3) {
             generate_power_failure(&mut rng, at, &mut actions);
         } else if rng.percent_chance(3) {
-            generate_raced_retirement(&mut rng, at, &mut actions);
+            generate_raced_member_deletion(&mut rng, at, &mut actions);
         } else {
             actions.push((at, generate_action(&mut rng)));
         }
@@ -216,17 +216,17 @@ pub fn generate_deletions_on_nsqds(seed: u64) -> Vec<TimedAction> {
     actions
 }
 
-/// Generates only channels that are retired on all nsqds, and used again just as a member deletes them.
-pub fn generate_raced_retirements(seed: u64) -> Vec<TimedAction> {
+/// Generates only channels that are deleted on all nsqds, and used again just as a member deletes them.
+pub fn generate_raced_member_deletions(seed: u64) -> Vec<TimedAction> {
     let mut rng = Random::new(seed, 1);
     let mut actions = Vec::new();
     for at in [4_000, 50_000] {
-        generate_raced_retirement(&mut rng, at, &mut actions);
+        generate_raced_member_deletion(&mut rng, at, &mut actions);
     }
     actions
 }
 
-fn generate_raced_retirement(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
+fn generate_raced_member_deletion(rng: &mut Random, at: u64, actions: &mut Vec<TimedAction>) {
     let name = Name::new(rng.index(3), Some(0));
     actions.push((at, Action::CreateName(rng.index(NSQD_COUNT), name)));
     actions.extend((0..NSQD_COUNT).map(|nsqd| (at + 1_000, Action::DropName(nsqd, name))));

@@ -116,7 +116,7 @@ impl World {
                 losses.is_requested[name.with_channels()].fill(false);
                 losses.keepers[name.with_channels()].fill(Vec::new());
             } else if let Some(name) = deleted_name(event) {
-                // `leftovers` has checked the member's reason when it proposed this.
+                // `member_deletions` has checked the member's reason when it proposed this.
                 for below in name.with_channels() {
                     justified.push(Name(below));
                     losses.keepers[below] =

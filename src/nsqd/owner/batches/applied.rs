@@ -132,7 +132,7 @@ impl Owner {
             self.confirm_if_still_recorded(&id, name, batch.last_register, db);
         }
         for name in batch.orphans {
-            self.check_created_leftovers(&name);
+            self.check_created_name(&name);
             self.outage
                 .orphans_mut()
                 .forget_or_requeue(self.now.monotonic, name, db);
@@ -242,7 +242,7 @@ impl Owner {
                     }
                 }
             }
-            ProposedChange::Released(_, name) => self.check_released_leftovers(&id, &name, db),
+            ProposedChange::Released(_, name) => self.check_released_name(&id, &name, db),
         }
         if disagrees && let Some(producer) = self.producers.get_mut(&id) {
             // Retry, but not at once: whatever undid the change may do so every time.

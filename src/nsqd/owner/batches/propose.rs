@@ -1,5 +1,5 @@
 //! Builds the next batch from the receipts, the differences between wanted and recorded names, the orphans and the
-//! leftovers. PURE.
+//! member deletions. PURE.
 
 use std::sync::Arc;
 
@@ -103,7 +103,7 @@ impl Owner {
         // Last, because a refusal is matched to its change by position, and orphans and deletions have no changes.
         let orphans = self.create_orphans(&mut builder);
         let mut deletions = Vec::new();
-        if self.batches.has_room() && builder.has_room() && self.can_delete_leftovers() {
+        if self.batches.has_room() && builder.has_room() && self.can_propose_deletions() {
             deletions = self.propose_deletions(budget.max_bytes - builder.bytes, db);
         }
         let has_deletions = !deletions.is_empty();
@@ -261,7 +261,7 @@ impl Owner {
             }
             // The orphan may have been deleted since. It is queued again, until this member has caught up.
             Event::CreateTopic { .. } | Event::CreateChannel { .. } => true,
-            // The leftover may be in use again. It is examined again once the batch is applied.
+            // The name may be in use again. It is examined again once the batch is applied.
             Event::RequestedBy { .. } | Event::DeleteTopic { .. } | Event::DeleteChannel { .. } => {
                 true
             }

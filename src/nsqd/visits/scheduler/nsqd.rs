@@ -11,7 +11,7 @@ use raftlookupd_raft::storage::registry::values::ProducerId;
 
 use super::{PauseNote, Target, Time};
 use crate::nsqd::client::channels::PauseState;
-use crate::nsqd::visits::retirement::RetirementCheck;
+use crate::nsqd::visits::member_deletions::DeletionCheck;
 
 /// How long an nsqd may take to fetch and register the channels of a new topic by itself.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
@@ -66,7 +66,7 @@ pub(super) struct Nsqd {
     new_topics: BTreeMap<Arc<str>, NewTopic>,
     second_looks: BTreeMap<Arc<str>, SecondLook>,
     /// By topic and the time at which they are due.
-    retirement_checks: BTreeMap<(Arc<str>, Time), RetirementCheck>,
+    deletion_checks: BTreeMap<(Arc<str>, Time), DeletionCheck>,
     /// The number of channels in these checks.
     channels_to_check: usize,
     gaps: BTreeMap<Arc<str>, Gap>,
@@ -209,7 +209,7 @@ impl Nsqd {
             is_connected,
             new_topics: BTreeMap::new(),
             second_looks: BTreeMap::new(),
-            retirement_checks: BTreeMap::new(),
+            deletion_checks: BTreeMap::new(),
             channels_to_check: 0,
             gaps: BTreeMap::new(),
             pauses: BTreeMap::new(),
@@ -288,20 +288,15 @@ impl Nsqd {
         self.new_topics.clear();
         self.second_looks.clear();
         self.gaps.clear();
-        self.forget_retirement_checks();
+        self.forget_deletion_checks();
         self.is_connected = false;
     }
 
-    pub(super) fn add_retirement_check(
-        &mut self,
-        at: Time,
-        topic: Arc<str>,
-        check: RetirementCheck,
-    ) {
+    pub(super) fn add_deletion_check(&mut self, at: Time, topic: Arc<str>, check: DeletionCheck) {
         let count = self.channels_to_check + check.channels.len();
         if self.is_connected
             && count <= MAX_CHANNELS_TO_CHECK
-            && let Entry::Vacant(entry) = self.retirement_checks.entry((topic, at))
+            && let Entry::Vacant(entry) = self.deletion_checks.entry((topic, at))
         {
             entry.insert(check);
             self.channels_to_check = count;
@@ -309,8 +304,8 @@ impl Nsqd {
         }
     }
 
-    fn forget_retirement_checks(&mut self) {
-        self.retirement_checks.clear();
+    fn forget_deletion_checks(&mut self) {
+        self.deletion_checks.clear();
         self.channels_to_check = 0;
     }
 
@@ -458,14 +453,14 @@ impl Nsqd {
         was_new
     }
 
-    pub(super) fn take_retirement_check(
+    pub(super) fn take_deletion_check(
         &mut self,
         now: Time,
         topic: &Arc<str>,
-    ) -> Option<RetirementCheck> {
+    ) -> Option<DeletionCheck> {
         let due = (topic.clone(), Time::ZERO)..=(topic.clone(), now);
-        let key = self.retirement_checks.range(due).next()?.0.clone();
-        let check = self.retirement_checks.remove(&key)?;
+        let key = self.deletion_checks.range(due).next()?.0.clone();
+        let check = self.deletion_checks.remove(&key)?;
         self.channels_to_check -= check.channels.len();
         Some(check)
     }
@@ -492,7 +487,7 @@ impl Nsqd {
             retry_delay,
         };
         self.check_at = now + retry_delay;
-        self.forget_retirement_checks();
+        self.forget_deletion_checks();
         if !keeps_topics {
             self.new_topics.clear();
             self.second_looks.clear();
@@ -543,7 +538,7 @@ impl Nsqd {
             .second_looks
             .iter()
             .map(|(name, look)| (name, look.due_at));
-        let checks = self.retirement_checks.keys().map(|(name, at)| (name, *at));
+        let checks = self.deletion_checks.keys().map(|(name, at)| (name, *at));
         new_topics
             .chain(gaps)
             .chain(pauses)

@@ -92,12 +92,12 @@ impl Environment for SimulatedEnvironment {
         member.owner.take_channels_to_check(session)
     }
 
-    fn retire_channel(&self, session: SessionId, name: SharedRegistrationKey) {
+    fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey) {
         self.world
             .state()
             .cluster
             .command(self.member, |owner, _, _, _| {
-                owner.retire_channel(session, name);
+                owner.confirm_deletion(session, name);
                 CommandReply::Now(Verdict::Done)
             });
         self.world.wake();

@@ -1,4 +1,4 @@
-//! Indexes the leftovers that wait, so that no command has to search them and no tick has to look at them. PURE.
+//! Indexes the names that wait for a member deletion, so that no command has to search them and no tick has to look at them. PURE.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 
 use crate::nsqd::owner::{MonotonicTime, SessionId};
 
-/// The session that decides about a leftover. A revived orphan has none.
+/// The session that decides about a name. A revived orphan has none.
 type DecidingSession = Option<SessionId>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Checks in seeded histories that the members delete a channel only if somebody has retired it, and that they then do.
+//! Checks in seeded histories that the members delete a channel only if somebody has deleted it on its nsqd, and that they then do.
 //!
 //! Each nsqd is the only one of its topic, and unregisters the topic's channel [`CHANNEL`] for a reason of its own.
 
@@ -21,16 +21,16 @@ const DELETION_TIMEOUT_MS: u64 = 45_000;
 /// Why an nsqd unregisters the channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// An operator retires it, while publishers go on.
-    Retirement,
-    /// An operator retires it, and no message waits.
-    QuietRetirement,
-    /// An operator retires it, but the members cannot read the statistics.
-    RetirementBehindFirewall,
-    /// It is retired, and a client pins its topic while a member's deletion is on its way.
-    RetirementAndPin,
+    /// An operator deletes it, while publishers go on.
+    Deletion,
+    /// An operator deletes it, and no message waits.
+    QuietDeletion,
+    /// An operator deletes it, but the members cannot read the statistics.
+    DeletionBehindFirewall,
+    /// It is deleted, and a client pins its topic while a member's deletion is on its way.
+    DeletionAndPin,
     /// The same with a declaration of the channel.
-    RetirementAndDeclaration,
+    DeletionAndDeclaration,
     /// The nsqd is drained, and the other channel has a backlog.
     Drain,
     SlowExit,
@@ -38,11 +38,11 @@ enum Cause {
 }
 
 const CAUSES: [Cause; 8] = [
-    Cause::Retirement,
-    Cause::QuietRetirement,
-    Cause::RetirementBehindFirewall,
-    Cause::RetirementAndPin,
-    Cause::RetirementAndDeclaration,
+    Cause::Deletion,
+    Cause::QuietDeletion,
+    Cause::DeletionBehindFirewall,
+    Cause::DeletionAndPin,
+    Cause::DeletionAndDeclaration,
     Cause::Drain,
     Cause::SlowExit,
     Cause::Recreation,
@@ -54,19 +54,19 @@ impl Cause {
     }
 
     fn justifies_deletion(self) -> bool {
-        matches!(self, Cause::Retirement | Cause::QuietRetirement)
+        matches!(self, Cause::Deletion | Cause::QuietDeletion)
     }
 
     /// The client's request that races the deletion.
     fn racing_request(self) -> Option<Event> {
         let topic = self.topic();
         match self {
-            Cause::RetirementAndPin => Some(Event::Pin {
+            Cause::DeletionAndPin => Some(Event::Pin {
                 topic,
                 channel: None,
                 pinned: true,
             }),
-            Cause::RetirementAndDeclaration => Some(Event::Declare {
+            Cause::DeletionAndDeclaration => Some(Event::Declare {
                 set: "shop".into(),
                 topic,
                 channel: Some(CHANNEL.into()),
@@ -94,7 +94,7 @@ impl Cause {
 }
 
 #[test]
-fn a_channel_goes_if_and_only_if_it_was_retired() {
+fn a_channel_goes_if_and_only_if_it_was_confirmed() {
     for_each_seed(async |seed| {
         let (world, mut random) = (World::start(seed, ""), Random::new(seed, 1));
         let cause = CAUSES[seed as usize % CAUSES.len()];
@@ -130,7 +130,7 @@ fn a_channel_goes_if_and_only_if_it_was_retired() {
 
 /// Starts an nsqd with both channels, which is connected to the first member, and perhaps to others.
 async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
-    world.state().has_publishers = cause != Cause::QuietRetirement;
+    world.state().has_publishers = cause != Cause::QuietDeletion;
     let nsqd = world.add_nsqd(Fault::None);
     world.state().nsqds[nsqd].create_topic(&cause.topic(), &[CHANNEL, OTHER_CHANNEL]);
     (0..=random.index(MEMBERS)).for_each(|member| world.connect_to(nsqd, member));
@@ -141,7 +141,7 @@ async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
 fn unregister_channel(world: &World, nsqd: usize, cause: Cause) {
     let (nsqd, topic) = (&mut world.state().nsqds[nsqd], cause.topic());
     nsqd.is_draining = cause == Cause::Drain;
-    if cause == Cause::RetirementBehindFirewall {
+    if cause == Cause::DeletionBehindFirewall {
         nsqd.fault = Fault::Hangs;
     }
     match cause {

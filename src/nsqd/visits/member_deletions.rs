@@ -1,4 +1,4 @@
-//! Decides from an nsqd's statistics whether the channels that it has unregistered were retired. PURE.
+//! Decides from an nsqd's statistics whether the channels that it has unregistered were deleted for good. PURE.
 //!
 //! An UNREGISTER alone proves nothing. nsqd also sends one while it exits, and can send it after the REGISTER of a channel
 //! that was created again. A drain really deletes each channel once it is empty, but only to replace the nsqd.
@@ -6,9 +6,9 @@
 //! | the statistics show | the channel |
 //! |---|---|
 //! | no such topic, or the channel | stays |
-//! | no other channel with messages | was retired |
+//! | no other channel with messages | was deleted |
 //! | another channel with messages | is checked again after ten seconds |
-//! | at that check, a new message in the topic | was retired, because a draining nsqd accepts none |
+//! | at that check, a new message in the topic | was deleted, because a draining nsqd accepts none |
 //! | at that check, none | stays |
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ pub(super) const DRAIN_CHECK_DELAY: Duration = Duration::from_secs(10);
 
 /// The channels of one topic that an nsqd has unregistered, and that no other nsqd had.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RetirementCheck {
+pub(crate) struct DeletionCheck {
     pub(super) channels: BTreeSet<Arc<str>>,
     /// How many messages the topic had received at the first check, if this is the second.
     received_before: Option<u64>,
@@ -31,12 +31,12 @@ pub(crate) struct RetirementCheck {
 /// What follows from a check.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Finding {
-    Retired(BTreeSet<Arc<str>>),
-    MayBeDraining(RetirementCheck),
+    Confirmed(BTreeSet<Arc<str>>),
+    MayBeDraining(DeletionCheck),
     NoEvidence,
 }
 
-impl RetirementCheck {
+impl DeletionCheck {
     /// `response` has the statistics of only this topic.
     pub(super) fn evaluate(&self, topic: &str, response: &NsqdStats) -> Finding {
         let Some(stats) = response.topic(topic) else {
@@ -47,13 +47,13 @@ impl RetirementCheck {
         let may_have_backlog = stats.channels.iter().any(may_hold_messages);
         match (self.received_before, response.received()) {
             _ if channels.is_empty() => Finding::NoEvidence,
-            (None, _) if !may_have_backlog => Finding::Retired(channels),
-            (None, received_before @ Some(_)) => Finding::MayBeDraining(RetirementCheck {
+            (None, _) if !may_have_backlog => Finding::Confirmed(channels),
+            (None, received_before @ Some(_)) => Finding::MayBeDraining(DeletionCheck {
                 channels,
                 received_before,
             }),
             // It does not matter whether the backlog has gone meanwhile, because that is also how a drain ends.
-            (Some(before), Some(now)) if now > before => Finding::Retired(channels),
+            (Some(before), Some(now)) if now > before => Finding::Confirmed(channels),
             _ => Finding::NoEvidence,
         }
     }
@@ -80,20 +80,20 @@ mod tests {
     }
 
     #[test]
-    fn a_channel_was_retired_only_if_it_is_gone_and_its_nsqd_is_not_draining() {
-        let check = |received_before| RetirementCheck {
+    fn a_deletion_is_confirmed_only_if_it_is_gone_and_its_nsqd_is_not_draining() {
+        let check = |received_before| DeletionCheck {
             channels: BTreeSet::from(["old".into()]),
             received_before,
         };
-        let retired = || Finding::Retired(check(None).channels);
+        let confirmed = || Finding::Confirmed(check(None).channels);
         let draining = || Finding::MayBeDraining(check(Some(5)));
         for (before, response, expected) in [
-            (None, stats("other", 0, Some(5)), retired()),
+            (None, stats("other", 0, Some(5)), confirmed()),
             (None, stats("old", 0, Some(5)), Finding::NoEvidence),
             (None, stats("other", 1, Some(5)), draining()),
             (None, stats("other", -1, Some(5)), draining()),
             (None, stats("other", 1, None), Finding::NoEvidence),
-            (Some(5), stats("other", 1, Some(6)), retired()),
+            (Some(5), stats("other", 1, Some(6)), confirmed()),
             (Some(5), stats("old", 1, Some(6)), Finding::NoEvidence),
             (Some(5), stats("other", 1, Some(5)), Finding::NoEvidence),
             (Some(5), stats("other", 0, Some(5)), Finding::NoEvidence),

@@ -1,14 +1,14 @@
 //! Deletes the names that the registry would keep although somebody has deleted them. PURE.
 //!
-//! A *leftover* is a durable channel that was deleted on its last nsqd, or a name that this member's own late event has
-//! *revived* after its deletion over HTTP. Only the owner can recognize them, because a `Release` in the log also stands
+//! A *member deletion* removes a durable channel that was deleted on its last nsqd, or a name that this member's own late event
+//! has *revived* after its deletion over HTTP. Only the owner can recognize these names, because a `Release` in the log also stands
 //! for the names that a restarted nsqd lacks.
 //!
 //! | what happens | a channel that a session has unregistered | a revived name |
 //! |---|---|---|
 //! | the release is applied | goes on waiting if no other nsqd has it, and otherwise stays | is due if it is idle |
 //! | the session sends a PING, at least 15 s later | waits for the nsqd's statistics | is due |
-//! | the statistics show that it was retired (`visits::retirement`) | is due | |
+//! | the statistics confirm the deletion (`visits::member_deletions`) | is due | |
 //! | they do not, or nobody can read them | stays | |
 //! | the session unregisters the topic | stays | goes on waiting |
 //! | the session ends | stays | stays |
@@ -33,24 +33,24 @@ use super::session::name_bytes;
 use super::{Effect, Owner, SessionId};
 use table::{State, WaitingNames};
 
-/// A script that retires an nsqd may delete the channels some seconds before it deletes their topic, or stops the nsqd.
+/// A script that shuts an nsqd down may delete the channels some seconds before it deletes their topic, or stops the nsqd.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
 
 /// How long a channel waits for the statistics. It is forgotten at the next PING after that.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keeps the locks from being held for more than about a millisecond. Further names wait for the next PING.
-const MAX_LEFTOVERS_PER_PING: usize = 1_024;
+const MAX_NAMES_PER_PING: usize = 1_024;
 
-/// A leftover takes less than 500 bytes. Beyond the limit, names stay in the registry.
-const MAX_LEFTOVERS: usize = 100_000;
+/// A name takes less than 500 bytes. Beyond the limit, names stay in the registry.
+const MAX_NAMES: usize = 100_000;
 
 const MAX_DELETIONS_PER_BATCH: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
+pub(super) struct MemberDeletions {
     waiting: WaitingNames,
-    /// For each session, the channels whose check its last PING has begun, until the repair takes them.
+    /// For each session, the channels whose check its last PING has begun, until the visits take them.
     to_check: BTreeMap<SessionId, Vec<SharedRegistrationKey>>,
     /// The names for the next batches.
     due: BTreeMap<SharedRegistrationKey, Deletion>,
@@ -66,7 +66,7 @@ struct Deletion {
     is_cancelled: bool,
 }
 
-impl Leftovers {
+impl MemberDeletions {
     pub(super) fn len(&self) -> usize {
         self.waiting.len() + self.due.len() + self.proposed.len()
     }
@@ -83,7 +83,7 @@ impl Leftovers {
     }
 
     /// Handles a REGISTER or an applied event, after which a name and its topic are in use. Unless it `is_new_use`, it may
-    /// be the late commit of the very REGISTER that has made the name a leftover.
+    /// be the late commit of the very REGISTER that has revived the name.
     pub(super) fn cancel(&mut self, name: &SharedRegistrationKey, is_new_use: bool) {
         // The REGISTERs of a fleet rarely find anything here.
         if self.len() == 0 {
@@ -118,14 +118,14 @@ fn with_topic(name: &SharedRegistrationKey) -> impl Iterator<Item = SharedRegist
     std::iter::once(name.clone()).chain(topic)
 }
 
-/// How a name becomes a leftover.
+/// How a member deletion begins.
 impl Owner {
     /// Handles an UNREGISTER, before the session forgets the name.
     pub(super) fn track_unregistered(&mut self, id: SessionId, name: &SharedRegistrationKey) {
         let (topic, channel) = name;
         let Some(channel) = channel else {
             // Its channels have gone only because the topic has.
-            let waiting = &mut self.leftovers.waiting;
+            let waiting = &mut self.member_deletions.waiting;
             for (name, state) in waiting.of_topic(id, topic) {
                 if state != State::Revived {
                     waiting.remove(Some(id), &name);
@@ -136,11 +136,11 @@ impl Owner {
         let session = self.sessions.get(&id);
         let had_channel = session.is_some_and(|open| open.claims.contains(topic, Some(channel)));
         if had_channel && !is_ephemeral(channel) {
-            let state = match self.leftovers.waiting.state(Some(id), name) {
+            let state = match self.member_deletions.waiting.state(Some(id), name) {
                 Some(State::Revived) => State::Revived,
                 _ => State::Unregistered,
             };
-            self.add_leftover(Some(id), name.clone(), state);
+            self.add_member_deletion(Some(id), name.clone(), state);
         }
     }
 
@@ -157,38 +157,44 @@ impl Owner {
             }
         }
         for session in late {
-            self.add_leftover(session, name.clone(), State::Revived);
+            self.add_member_deletion(session, name.clone(), State::Revived);
         }
     }
 
-    fn add_leftover(
+    fn add_member_deletion(
         &mut self,
         session: Option<SessionId>,
         name: SharedRegistrationKey,
         state: State,
     ) {
-        if self.leftovers.len() >= MAX_LEFTOVERS {
-            return self.effects.push(Effect::TooManyLeftovers);
+        if self.member_deletions.len() >= MAX_NAMES {
+            return self.effects.push(Effect::TooManyMemberDeletions);
         }
         let delay = match state {
             State::Checking => CHECK_TIMEOUT,
             State::Unregistered | State::Released | State::Revived => CONFIRMATION_DELAY,
         };
         let until = self.now.monotonic + delay;
-        self.leftovers.waiting.insert(session, name, state, until);
+        self.member_deletions
+            .waiting
+            .insert(session, name, state, until);
     }
 }
 
-/// When a leftover is due.
+/// When it is due.
 impl Owner {
     /// Handles this member's applied release.
-    pub(super) fn check_released_leftovers(
+    pub(super) fn check_released_name(
         &mut self,
         id: &ProducerId,
         name: &SharedRegistrationKey,
         db: &RegistrationDb,
     ) {
-        let Some(producer) = self.producers.get(id).filter(|_| self.leftovers.len() > 0) else {
+        let Some(producer) = self
+            .producers
+            .get(id)
+            .filter(|_| self.member_deletions.len() > 0)
+        else {
             return;
         };
         // Otherwise, a later receipt decides about the name.
@@ -196,7 +202,7 @@ impl Owner {
             return;
         }
         for &session in producer.lifecycle.sessions() {
-            let waiting = &mut self.leftovers.waiting;
+            let waiting = &mut self.member_deletions.waiting;
             let affected = match name {
                 (topic, None) => waiting.of_topic(session, topic),
                 (_, Some(_)) => {
@@ -205,7 +211,7 @@ impl Owner {
                 }
             };
             for (name, state) in affected {
-                let waiting = &mut self.leftovers.waiting;
+                let waiting = &mut self.member_deletions.waiting;
                 match (state, &name) {
                     // This is asked now and not at the PING, by which the other nsqd may merely have stopped.
                     (State::Unregistered, (topic, Some(channel)))
@@ -216,7 +222,7 @@ impl Owner {
                     (State::Unregistered, _) => waiting.set_released(session, &name),
                     (State::Revived, _) if is_idle(&name, db) => {
                         waiting.remove(Some(session), &name);
-                        self.leftovers.set_due(name, None);
+                        self.member_deletions.set_due(name, None);
                     }
                     (State::Revived | State::Released | State::Checking, _) => {}
                 }
@@ -225,52 +231,56 @@ impl Owner {
     }
 
     /// Handles this member's applied creation of an orphan.
-    pub(super) fn check_created_leftovers(&mut self, name: &SharedRegistrationKey) {
+    pub(super) fn check_created_name(&mut self, name: &SharedRegistrationKey) {
         for name in with_topic(name) {
-            if self.leftovers.waiting.remove(None, &name).is_some() {
-                self.leftovers.set_due(name, None);
+            if self.member_deletions.waiting.remove(None, &name).is_some() {
+                self.member_deletions.set_due(name, None);
             }
         }
     }
 
     /// Handles a PING. It does not show that a channel is gone, because an exiting nsqd goes on sending PINGs.
-    pub(super) fn advance_leftovers(&mut self, session: SessionId) {
-        let (now, waiting) = (self.now.monotonic, &mut self.leftovers.waiting);
+    pub(super) fn advance_member_deletions(&mut self, session: SessionId) {
+        let (now, waiting) = (self.now.monotonic, &mut self.member_deletions.waiting);
         let mut to_check = Vec::new();
-        for (name, state) in waiting.take_of_session(session, now, MAX_LEFTOVERS_PER_PING) {
+        for (name, state) in waiting.take_of_session(session, now, MAX_NAMES_PER_PING) {
             match state {
                 State::Released => {
                     to_check.push(name.clone());
-                    self.add_leftover(Some(session), name, State::Checking);
+                    self.add_member_deletion(Some(session), name, State::Checking);
                 }
-                State::Revived => self.leftovers.set_due(name, None),
+                State::Revived => self.member_deletions.set_due(name, None),
                 // Without its release, it is still unknown whether another nsqd has the channel. The release may be
                 // waiting for a quorum.
                 State::Unregistered if self.is_busy() => {
-                    self.add_leftover(Some(session), name, state);
+                    self.add_member_deletion(Some(session), name, state);
                 }
                 State::Unregistered | State::Checking => {}
             }
         }
         if !to_check.is_empty() {
-            self.leftovers.to_check.insert(session, to_check);
+            self.member_deletions.to_check.insert(session, to_check);
         }
     }
 
     /// Takes the channels for which a session's last PING has requested the nsqd's statistics.
     pub fn take_channels_to_check(&mut self, session: SessionId) -> Vec<SharedRegistrationKey> {
-        self.leftovers.to_check.remove(&session).unwrap_or_default()
+        self.member_deletions
+            .to_check
+            .remove(&session)
+            .unwrap_or_default()
     }
 
-    /// Handles statistics which show that a channel was retired on a session's nsqd.
-    pub fn retire_channel(&mut self, session: SessionId, name: SharedRegistrationKey) {
-        let waiting = &mut self.leftovers.waiting;
+    /// Handles statistics which show that a channel was deleted on a session's nsqd.
+    pub fn confirm_deletion(&mut self, session: SessionId, name: SharedRegistrationKey) {
+        let waiting = &mut self.member_deletions.waiting;
         // Otherwise, something has happened to the channel since the PING.
         if waiting.state(Some(session), &name) == Some(State::Checking)
             && let Some(open) = self.sessions.get(&session)
         {
             waiting.remove(Some(session), &name);
-            self.leftovers.set_due(name, Some(open.producer.clone()));
+            self.member_deletions
+                .set_due(name, Some(open.producer.clone()));
         }
     }
 }
@@ -279,17 +289,17 @@ fn is_idle((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> boo
     db.is_idle(topic, channel.as_deref())
 }
 
-/// The deletion of a leftover.
+/// Its proposal.
 impl Owner {
     /// Whether the next batch may have deletions. An old registry could lack a claim or a pin.
-    pub(super) fn can_delete_leftovers(&self) -> bool {
-        !self.leftovers.due.is_empty()
-            && !self.leftovers.is_deleting()
+    pub(super) fn can_propose_deletions(&self) -> bool {
+        !self.member_deletions.due.is_empty()
+            && !self.member_deletions.is_deleting()
             && !self.outage.is_ongoing()
             && !self.batches.was_removals_only()
     }
 
-    /// Returns the events that delete the next leftovers, as far as they fit into this many bytes.
+    /// Returns the events that delete the next names, as far as they fit into this many bytes.
     pub(super) fn propose_deletions(
         &mut self,
         max_bytes: usize,
@@ -298,7 +308,7 @@ impl Owner {
         let (mut events, mut bytes) = (Vec::new(), 0);
         for _ in 0..MAX_DELETIONS_PER_BATCH {
             let Some(next) = self
-                .leftovers
+                .member_deletions
                 .due
                 .first_entry()
                 .filter(|_| bytes < max_bytes)
@@ -318,16 +328,16 @@ impl Owner {
                 Some(channel) => Event::DeleteChannel { topic, channel },
                 None => Event::DeleteTopic { topic },
             });
-            self.leftovers.proposed.insert(name, deletion);
+            self.member_deletions.proposed.insert(name, deletion);
         }
         events
     }
 
     /// Handles an applied event that has used a name.
     pub(super) fn on_used(&mut self, name: SharedRegistrationKey, is_new_use: bool) {
-        self.leftovers.cancel(&name, is_new_use);
-        let is_proposed = |name| self.leftovers.proposed.contains_key(&name);
-        if !self.leftovers.is_deleting() || !with_topic(&name).any(is_proposed) {
+        self.member_deletions.cancel(&name, is_new_use);
+        let is_proposed = |name| self.member_deletions.proposed.contains_key(&name);
+        if !self.member_deletions.is_deleting() || !with_topic(&name).any(is_proposed) {
             self.outage.orphans_mut().forget(&name);
         } else if is_new_use && is_persistent(&name) {
             // The event has overtaken this member's deletion, which undoes it if the name is idle again.
@@ -339,17 +349,17 @@ impl Owner {
     pub(super) fn on_deletions_applied(&mut self, first: usize, refused: &[(u32, Refusal)]) {
         // The events are in the order of the names, and each deletion follows its `RequestedBy`.
         let positions = (first + 1..).step_by(2);
-        for ((name, deletion), position) in std::mem::take(&mut self.leftovers.proposed)
+        for ((name, deletion), position) in std::mem::take(&mut self.member_deletions.proposed)
             .into_iter()
             .zip(positions)
         {
             let found = refused.binary_search_by_key(&position, |(at, _)| *at as usize);
             if found.is_err() {
                 self.effects
-                    .push(Effect::LeftoverDeleted(name, deletion.nsqd));
+                    .push(Effect::MemberDeletionApplied(name, deletion.nsqd));
             } else if !deletion.is_cancelled {
                 // A change of the leader withdraws it too. It is proposed again only if the name is still idle.
-                self.leftovers.due.insert(name, deletion);
+                self.member_deletions.due.insert(name, deletion);
             }
         }
     }

@@ -102,7 +102,7 @@ impl World {
         self.nodes[node_index]
             .member
             .owner
-            .retire_channel(session, key);
+            .confirm_deletion(session, key);
         self.apply_effects(node_index);
     }
 
@@ -204,7 +204,7 @@ impl World {
     }
 
     /// Checks that the registry has forgotten the channels that no nsqd has, at the end of a history without faults.
-    pub fn check_no_leftovers(&mut self) {
+    pub fn check_member_deletions_are_done(&mut self) {
         let is_left_over = |name: &Name| {
             let is_confirmed = |node: usize| self.checker.evidence[node].is_confirmed[name.0];
             self.is_listed(*name)
