@@ -42,7 +42,7 @@
 //!
 //! | state | meaning | held in | PING | deletion | disconnect | snapshot |
 //! |---|---|---|---|---|---|---|
-//! | overdue, or pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
+//! | pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
 //! | due for a member deletion | it was deleted on its last nsqd, or revived by this member's late event | `member_deletions` | after 15 s, is due or waits for the nsqd's statistics | stays | ends, unless it is due | ends |
@@ -55,7 +55,7 @@
 //! | question | function |
 //! |---|---|
 //! | Does a command wait, for example without a quorum? | `decide_wait` in `waiting/policy` |
-//! | What is served of a REGISTER that was not committed? | `mark_overdue` in `outage`, then `is_served` in `outage/wanted` |
+//! | What is served of a REGISTER that was not committed? | `mark_pending` in `outage`, then `is_served` in `outage/wanted` |
 //! | Is an nsqd hidden although the registry lists it? | `is_disconnected` and `is_hidden` in `outage/wanted` |
 //! | Does a close leave its nsqd stranded? | the table in `adopted` |
 //! | When does a kept claim go? | the table in `producer/lifecycle` |

@@ -278,7 +278,7 @@ impl World {
             away_timeout_ms: 300_000,
         };
         let [lookup, nodes] = [PendingScope::Lookup(TOPIC.into()), PendingScope::Nodes].map(|it| {
-            if member.owner.has_overdue() || !has_quorum {
+            if member.owner.has_pending() || !has_quorum {
                 member.pending(it, context, has_quorum)
             } else {
                 Default::default()

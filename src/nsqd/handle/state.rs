@@ -87,7 +87,7 @@ impl OwnerState {
         // Set before any verdict is sent, so that a lookup that follows the response finds the name.
         self.pending
             .may_exist
-            .store(self.owner.has_overdue(), Ordering::Release);
+            .store(self.owner.has_pending(), Ordering::Release);
         self.pending
             .is_recovering
             .store(self.owner.is_recovering(), Ordering::Release);

@@ -65,7 +65,7 @@ struct InFlightBatch {
     /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<MonotonicTime>,
     /// Whether its names are served as pending, because it is committed but still not applied here.
-    is_overdue: bool,
+    is_pending: bool,
 }
 
 impl Batches {
@@ -89,12 +89,12 @@ impl Batches {
             .is_some_and(|batch| batch.committed_at.is_none())
     }
 
-    pub(super) fn is_oldest_overdue(&self) -> bool {
-        self.in_flight.front().is_some_and(|batch| batch.is_overdue)
+    pub(super) fn is_oldest_pending(&self) -> bool {
+        self.in_flight.front().is_some_and(|batch| batch.is_pending)
     }
 
     /// While this member is late in applying, the committed claims of a topic, each with the last REGISTER before its batch.
-    pub(super) fn overdue_claims(
+    pub(super) fn pending_claims(
         &self,
         topic: &Arc<str>,
     ) -> BTreeMap<(Arc<ProducerId>, SharedRegistrationKey), u64> {
@@ -102,7 +102,7 @@ impl Batches {
         for batch in self
             .in_flight
             .iter()
-            .filter(|batch| self.is_oldest_overdue() && batch.committed_at.is_some())
+            .filter(|batch| self.is_oldest_pending() && batch.committed_at.is_some())
         {
             for change in batch
                 .receipts
@@ -151,12 +151,12 @@ impl Batches {
         self.audit.corrections()
     }
 
-    /// Marks the batches that were committed by this time as overdue. Returns the changes of those that were not before.
-    pub(super) fn mark_overdue(&mut self, committed_by: MonotonicTime) -> Vec<ProposedChange> {
+    /// Marks the batches that were committed by this time as pending. Returns the changes of those that were not before.
+    pub(super) fn mark_pending(&mut self, committed_by: MonotonicTime) -> Vec<ProposedChange> {
         let mut changes = Vec::new();
         for batch in &mut self.in_flight {
             if batch.committed_at.is_some_and(|at| at <= committed_by)
-                && !std::mem::replace(&mut batch.is_overdue, true)
+                && !std::mem::replace(&mut batch.is_pending, true)
             {
                 changes.extend(batch.changes.iter().cloned());
             }

@@ -1,13 +1,13 @@
 //! Holds what can make a response differ from the registry, which is mostly the result of an outage. PURE.
 //!
-//! This file decides when a producer becomes overdue, and `overdue` indexes these producers. `orphans` and
+//! This file decides when a producer becomes pending, and `pending_producers` indexes these producers. `orphans` and
 //! `closed_sessions` keep names that outlive their sessions, and `recovery` covers the time after an outage. `wanted` has
 //! the rules for what responses say, and `pending` applies them to one response.
 
 mod closed_sessions;
 mod orphans;
-mod overdue;
 pub(super) mod pending;
+mod pending_producers;
 mod recovery;
 mod wanted;
 
@@ -24,7 +24,7 @@ use super::sessions::Sessions;
 use super::tracked::Tracked;
 use super::{MonotonicTime, Owner, SessionId};
 use orphans::Orphans;
-use overdue::OverdueProducers;
+use pending_producers::PendingProducers;
 
 /// How long outdated claims can outlast an outage. If an nsqd reconnects before they have expired, they stay until its
 /// first PING, 15 seconds later.
@@ -36,7 +36,7 @@ const MAX_NAMES_PER_CHECK: usize = 512;
 /// What the owner remembers because this member cannot commit, or recently could not.
 #[derive(Debug, Default)]
 pub(super) struct OutageState {
-    overdue: Tracked<OverdueProducers>,
+    pending: Tracked<PendingProducers>,
     orphans: Orphans,
     /// Sessions that a snapshot has closed. Their names are served until their nsqds are back, but are never recorded.
     closed_sessions: Tracked<BTreeMap<Arc<ProducerId>, Vec<Session>>>,
@@ -79,7 +79,7 @@ impl OutageState {
     }
 
     pub(super) fn on_topic_registered(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
-        self.overdue.edit().add_topic(id, topic);
+        self.pending.edit().add_topic(id, topic);
     }
 
     /// The nsqd was back after the snapshot and has left, so its closed sessions no longer stand for it.
@@ -89,12 +89,12 @@ impl OutageState {
 
     pub(super) fn on_producer_forgotten(&mut self, id: &ProducerId) {
         if !self.closed_sessions.contains_key(id) {
-            self.overdue.edit().remove(id);
+            self.pending.edit().remove(id);
         }
     }
 
     fn revision(&self) -> u64 {
-        self.overdue.revision()
+        self.pending.revision()
             + self.orphans.revision()
             + self.closed_sessions.revision()
             + self.began_at.revision()
@@ -103,9 +103,9 @@ impl OutageState {
 }
 
 impl Owner {
-    /// Whether any producer is overdue, has left orphans, or is inherited and must be omitted.
-    pub fn has_overdue(&self) -> bool {
-        !self.outage.overdue.all().is_empty()
+    /// Whether any producer is pending, has left orphans, or is inherited and must be omitted.
+    pub fn has_pending(&self) -> bool {
+        !self.outage.pending.all().is_empty()
             || self.outage.orphans.len() > 0
             || self.omits_inherited()
     }
@@ -113,7 +113,7 @@ impl Owner {
     /// A number that increases whenever a command or a check may have changed the pending registrations. They also
     /// change with the registry, and when a session falls silent.
     pub fn pending_revision(&self) -> u64 {
-        // A session counts even if its producer is not overdue: during and after an outage, it can decide whether and in
+        // A session counts even if its producer is not pending: during and after an outage, it can decide whether and in
         // which order lookups list its nsqd.
         self.sessions.revision()
             + self.batches.revision()
@@ -126,16 +126,16 @@ impl Owner {
     pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
         let wanted = self
             .outage
-            .overdue
+            .pending
             .all()
             .iter()
             .filter_map(|id| self.wanted(id, db));
         self.outage.orphans.len() + wanted.map(|wanted| wanted.count_pending()).sum::<usize>()
     }
 
-    pub(super) fn set_overdue(&mut self, id: &Arc<ProducerId>) {
-        if !self.outage.overdue.contains(id) {
-            self.index_overdue(id);
+    pub(super) fn set_pending(&mut self, id: &Arc<ProducerId>) {
+        if !self.outage.pending.contains(id) {
+            self.index_pending(id);
         }
     }
 
@@ -154,27 +154,27 @@ impl Owner {
             .iter()
             .map(|(_, session)| session.producer.clone());
         for id in Vec::from_iter(connected) {
-            self.set_overdue(&id);
+            self.set_pending(&id);
         }
     }
 
-    fn set_removals_overdue(&mut self, id: &Arc<ProducerId>) {
-        self.set_overdue(id);
-        if !self.outage.overdue.has_removals(id) {
-            self.outage.overdue.edit().set_removals(id, true);
+    fn set_removals_pending(&mut self, id: &Arc<ProducerId>) {
+        self.set_pending(id);
+        if !self.outage.pending.has_removals(id) {
+            self.outage.pending.edit().set_removals(id, true);
         }
     }
 
-    /// Updates the topics of a producer that has lost a session, if the producer is overdue.
-    pub(super) fn reindex_overdue(&mut self, id: &Arc<ProducerId>) {
-        if self.outage.overdue.contains(id) {
-            self.index_overdue(id);
+    /// Updates the topics of a producer that has lost a session, if the producer is pending.
+    pub(super) fn reindex_pending(&mut self, id: &Arc<ProducerId>) {
+        if self.outage.pending.contains(id) {
+            self.index_pending(id);
         }
     }
 
-    fn index_overdue(&mut self, id: &Arc<ProducerId>) {
+    fn index_pending(&mut self, id: &Arc<ProducerId>) {
         let topics: Vec<Arc<str>> = self.served_topics_of(id).cloned().collect();
-        self.outage.overdue.edit().insert(id, &topics);
+        self.outage.pending.edit().insert(id, &topics);
     }
 
     fn served_topics_of(&self, id: &ProducerId) -> impl Iterator<Item = &Arc<str>> {
@@ -185,7 +185,7 @@ impl Owner {
     }
 
     /// Records that a command gets its response although the registry may not show its change.
-    pub(super) fn mark_overdue(
+    pub(super) fn mark_pending(
         &mut self,
         session: SessionId,
         id: &Arc<ProducerId>,
@@ -194,18 +194,18 @@ impl Owner {
         match (condition, self.sessions.get(&session)) {
             (WaitCondition::Claim(name), Some(open)) if !open.is_confirmed(name) => {
                 self.sessions.update(session, |session| {
-                    session.overdue.insert(name);
+                    session.pending.insert(name);
                     session.recorded_until = None;
                     // A session can register names although it has stopped its PINGs.
                     session.has_left_orphans = false;
                 });
-                self.set_overdue(id);
+                self.set_pending(id);
             }
-            (WaitCondition::Attached | WaitCondition::Active, Some(_)) => self.set_overdue(id),
+            (WaitCondition::Attached | WaitCondition::Active, Some(_)) => self.set_pending(id),
             (WaitCondition::Release((_, None)) | WaitCondition::SessionEnded, _)
                 if self.producers.contains_key(id) =>
             {
-                self.set_removals_overdue(id);
+                self.set_removals_pending(id);
             }
             _ => {}
         }
@@ -226,58 +226,58 @@ impl Owner {
         // Only now, because the closed sessions count too.
         let wants_topic = |session: &Session| session.claims.contains(topic, None);
         if !self.served_sessions_of(id).any(wants_topic) {
-            self.outage.overdue.edit().remove_topic(id, topic);
+            self.outage.pending.edit().remove_topic(id, topic);
         }
     }
 
     /// Stops serving a name that was deleted over HTTP. Otherwise, nsqds would create a deleted channel again.
-    pub(super) fn remove_overdue_name(&mut self, topic: &str, channel: Option<&str>) {
+    pub(super) fn remove_pending_name(&mut self, topic: &str, channel: Option<&str>) {
         self.outage.orphans.delete(topic, channel);
         let serving: Vec<SessionId> = self
             .sessions
-            .with_overdue_names()
-            .filter(|(_, session)| session.overdue.contains(topic, channel))
+            .with_pending_names()
+            .filter(|(_, session)| session.pending.contains(topic, channel))
             .map(|(id, _)| *id)
             .collect();
         for session in serving {
             self.sessions
-                .update(session, |session| session.overdue.remove(topic, channel));
+                .update(session, |session| session.pending.remove(topic, channel));
         }
         for session in self.outage.closed_sessions.edit().values_mut().flatten() {
             session.forget(topic, channel);
         }
     }
 
-    /// Marks as overdue the changes that got `OK` a while ago, but that this member has not applied: the leader may
+    /// Marks as pending the changes that got `OK` a while ago, but that this member has not applied: the leader may
     /// have failed before it sent the new commit index, or this member's disk may hang.
     pub(super) fn mark_unapplied(&mut self) {
         let deadline = self
             .now
             .monotonic
             .saturating_sub(self.settings.commit_timeout);
-        for change in self.batches.mark_overdue(deadline) {
+        for change in self.batches.mark_pending(deadline) {
             let (id, condition) = match change {
                 ProposedChange::Claimed(id, name) => (id, WaitCondition::Claim(name)),
                 ProposedChange::Released(id, name) => (id, WaitCondition::Release(name)),
                 _ => continue,
             };
             for session in self.session_ids(&id) {
-                self.mark_overdue(session, &id, &condition);
+                self.mark_pending(session, &id, &condition);
                 // If the channel was unregistered since, its topic is what is left of the REGISTER.
                 if let WaitCondition::Claim((topic, Some(_))) = &condition {
                     let topic = (topic.clone(), None);
                     let open = self.sessions.get(&session);
                     if open.is_some_and(|open| open.is_unconfirmed(&topic)) {
-                        self.mark_overdue(session, &id, &WaitCondition::Claim(topic));
+                        self.mark_pending(session, &id, &WaitCondition::Claim(topic));
                     }
                 }
             }
         }
     }
 
-    /// Decides whether a producer is overdue. A producer can also become overdue without a command, for example when
+    /// Decides whether a producer is pending. A producer can also become pending without a command, for example when
     /// this member is recorded as away and cannot commit its return.
-    pub(super) fn check_overdue(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
+    pub(super) fn check_pending(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) {
         let has_names = self.skip_recorded(id, db);
         let wanted = self.wanted(id, db);
         let is_unlisted = wanted.as_ref().is_some_and(|wanted| wanted.is_unlisted());
@@ -298,21 +298,21 @@ impl Owner {
         // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
         let has_removals = is_stalled && producer.is_reconciling()
             || producer.has_unapplied_removals()
-                && (is_stalled || self.outage.overdue.has_removals(id));
+                && (is_stalled || self.outage.pending.has_removals(id));
         if has_removals || self.outage.closed_sessions.contains_key(id) {
-            return self.set_removals_overdue(id);
+            return self.set_removals_pending(id);
         }
-        if self.outage.overdue.has_removals(id) {
-            self.outage.overdue.edit().set_removals(id, false);
+        if self.outage.pending.has_removals(id) {
+            self.outage.pending.edit().set_removals(id, false);
         }
         if has_names || is_late {
-            self.set_overdue(id);
-        } else if !is_unlisted && self.outage.overdue.contains(id) {
-            self.outage.overdue.edit().remove(id);
+            self.set_pending(id);
+        } else if !is_unlisted && self.outage.pending.contains(id) {
+            self.outage.pending.edit().remove(id);
         }
     }
 
-    /// Skips overdue names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
+    /// Skips pending names that the registry has anyway, as when nsqds reconnect to a restarted member that has no
     /// quorum. Such names are not pending. Returns whether any name is left.
     fn skip_recorded(&mut self, id: &Arc<ProducerId>, db: &RegistrationDb) -> bool {
         let (Some(local), Some(producer)) = (self.local, self.producers.get(id)) else {
@@ -326,7 +326,7 @@ impl Owner {
         };
         let mut is_any_left = false;
         for session in producer.lifecycle.sessions() {
-            let next_name = |sessions: &Sessions| sessions.get(session)?.next_overdue_name();
+            let next_name = |sessions: &Sessions| sessions.get(session)?.next_pending_name();
             for _ in 0..MAX_NAMES_PER_CHECK {
                 let Some(name) = next_name(&self.sessions).filter(stays_recorded) else {
                     break;
@@ -339,18 +339,18 @@ impl Owner {
         is_any_left
     }
 
-    /// Checks that a lookup finds each overdue producer under each topic that it wants.
+    /// Checks that a lookup finds each pending producer under each topic that it wants.
     pub(super) fn check_outage_invariants(&self) {
-        let overdue = &self.outage.overdue;
-        overdue.check_invariants();
-        for id in overdue.all() {
+        let pending = &self.outage.pending;
+        pending.check_invariants();
+        for id in pending.all() {
             for topic in self.served_topics_of(id) {
-                let is_indexed = overdue
+                let is_indexed = pending
                     .with_topic(topic)
                     .is_some_and(|ids| ids.contains(id));
                 assert!(
                     is_indexed,
-                    "{id:?} is overdue, but not indexed under {topic}"
+                    "{id:?} is pending, but not indexed under {topic}"
                 );
             }
         }

@@ -508,12 +508,12 @@ impl Owner {
                 // An earlier receipt may just have become an orphan.
                 self.drop_ephemeral_orphans(name);
                 let condition = WaitCondition::Release(name.clone());
-                return self.mark_overdue(receipt.session, id, &condition);
+                return self.mark_pending(receipt.session, id, &condition);
             }
             ReceiptKind::Attach(_) => {
                 // Later sessions of the producer rely on the same receipt.
                 for session in self.session_ids(id) {
-                    self.mark_overdue(session, id, &WaitCondition::Attached);
+                    self.mark_pending(session, id, &WaitCondition::Attached);
                 }
                 return;
             }
@@ -524,7 +524,7 @@ impl Owner {
             let (topic, channel) = &name;
             let session = self.sessions.get(&receipt.session);
             if session.is_some_and(|session| session.claims.contains(topic, channel.as_deref())) {
-                self.mark_overdue(receipt.session, id, &WaitCondition::Claim(name));
+                self.mark_pending(receipt.session, id, &WaitCondition::Claim(name));
             } else {
                 self.keep_orphans(vec![name], db);
             }

@@ -198,10 +198,10 @@ pub(super) struct Session {
     /// The number of the producer's queued UNREGISTERs that count towards the limits of this session.
     pub(super) queued_unregisters: usize,
     /// The unconfirmed names whose REGISTERs already got a response, and that were not deleted since.
-    pub(super) overdue: Claims,
-    /// The registry is known to have the overdue names up to this one.
+    pub(super) pending: Claims,
+    /// The registry is known to have the pending names up to this one.
     pub(super) recorded_until: Option<SharedRegistrationKey>,
-    /// Whether the session seems dead, and its overdue names have become orphans.
+    /// Whether the session seems dead, and its pending names have become orphans.
     pub(super) has_left_orphans: bool,
 }
 
@@ -228,7 +228,7 @@ impl Session {
             unconfirmed: BTreeMap::new(),
             unconfirmed_bytes: 0,
             queued_unregisters: 0,
-            overdue: Claims::default(),
+            pending: Claims::default(),
             recorded_until: None,
             has_left_orphans: false,
         }
@@ -277,13 +277,13 @@ impl Session {
             self.remove_unconfirmed(name);
             let (topic, channel) = name;
             if let Some(channel) = channel {
-                self.overdue.remove_channel(topic, channel);
+                self.pending.remove_channel(topic, channel);
             }
             // A recorded channel implies its topic, which stays only for other channels or a REGISTER of its own.
-            if self.overdue.first_channel(topic).is_none()
+            if self.pending.first_channel(topic).is_none()
                 && !self.is_unconfirmed(&(topic.clone(), None))
             {
-                self.overdue.remove_topic(topic);
+                self.pending.remove_topic(topic);
             }
         }
     }
@@ -300,7 +300,7 @@ impl Session {
             self.remove_unconfirmed(&name);
         }
         self.withheld.remove(topic);
-        self.overdue.remove_topic(topic);
+        self.pending.remove_topic(topic);
         self.claims.remove_topic(topic)
     }
 
@@ -319,7 +319,7 @@ impl Session {
                 self.register(&topic, number, bytes == 0);
             }
         }
-        self.overdue.remove_channel(topic, channel);
+        self.pending.remove_channel(topic, channel);
         self.claims.remove_channel(topic, channel);
     }
 
@@ -341,14 +341,14 @@ impl Session {
 
     /// Stops serving a name of a closed session.
     pub(super) fn forget(&mut self, topic: &str, channel: Option<&str>) {
-        self.overdue.remove(topic, channel);
+        self.pending.remove(topic, channel);
         self.claims.remove(topic, channel);
     }
 
-    /// The first overdue name that the registry is not known to have.
-    pub(super) fn next_overdue_name(&self) -> Option<SharedRegistrationKey> {
+    /// The first pending name that the registry is not known to have.
+    pub(super) fn next_pending_name(&self) -> Option<SharedRegistrationKey> {
         let after = self.recorded_until.as_ref();
-        self.overdue.names_after(after, 1).pop()
+        self.pending.names_after(after, 1).pop()
     }
 
     /// The names that have had their response, and that the registry may lack: all, or those within one name.
@@ -357,9 +357,9 @@ impl Session {
         within: Option<&SharedRegistrationKey>,
     ) -> Vec<SharedRegistrationKey> {
         let mut names = match within {
-            Some(name) => self.overdue.names_within(name),
+            Some(name) => self.pending.names_within(name),
             None => self
-                .overdue
+                .pending
                 .names_after(self.recorded_until.as_ref(), usize::MAX),
         };
         let withheld = self
@@ -389,7 +389,7 @@ impl Session {
         for topic in std::mem::take(&mut self.withheld).into_keys() {
             let name = (topic, None);
             self.claims.insert(&name);
-            self.overdue.insert(&name);
+            self.pending.insert(&name);
         }
     }
 

@@ -15,8 +15,8 @@ pub(super) struct Sessions {
     open: SortedHashMap<SessionId, Session>,
     /// The sessions that have withheld topics.
     withholding: BTreeSet<SessionId>,
-    /// The sessions that have overdue names.
-    overdue: BTreeSet<SessionId>,
+    /// The sessions that have pending names.
+    pending: BTreeSet<SessionId>,
     by_origin: BTreeSet<(HttpOrigin, SessionId)>,
     last_id: u64,
     last_register: u64,
@@ -48,7 +48,7 @@ impl Sessions {
         self.undecided_bytes += session.undecided_bytes();
         for (index, is_included) in [
             (&mut self.withholding, !session.withheld.is_empty()),
-            (&mut self.overdue, !session.overdue.is_empty()),
+            (&mut self.pending, !session.pending.is_empty()),
         ] {
             if is_included {
                 index.insert(id);
@@ -85,9 +85,9 @@ impl Sessions {
             .filter_map(|id| Some((*id, self.open.get(id)?)))
     }
 
-    /// The sessions that have overdue names.
-    pub(super) fn with_overdue_names(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
-        self.overdue
+    /// The sessions that have pending names.
+    pub(super) fn with_pending_names(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.pending
             .iter()
             .filter_map(|id| self.open.get_key_value(id))
     }
@@ -120,7 +120,7 @@ impl Sessions {
     pub(super) fn remove(&mut self, id: &SessionId) -> Option<Session> {
         let session = self.open.remove(id)?;
         self.withholding.remove(id);
-        self.overdue.remove(id);
+        self.pending.remove(id);
         if let Some(origin) = origin_of(&session) {
             self.by_origin.remove(&(origin, *id));
         }
@@ -188,9 +188,9 @@ impl Sessions {
             "the withholding sessions"
         );
         assert_eq!(
-            self.overdue,
-            ids_with(|session| !session.overdue.is_empty()),
-            "the sessions with overdue names"
+            self.pending,
+            ids_with(|session| !session.pending.is_empty()),
+            "the sessions with pending names"
         );
         let origins = self
             .iter()

@@ -103,7 +103,7 @@ impl Owner {
     ) -> CommandReply {
         match wait {
             Wait::Refused => {
-                self.mark_overdue(session, id, &condition);
+                self.mark_pending(session, id, &condition);
                 CommandReply::Now(condition.verdict_if_uncommitted())
             }
             Wait::Receipt { is_throttled } => {
@@ -114,7 +114,7 @@ impl Owner {
                 }
             }
             Wait::Deferred => {
-                self.mark_overdue(session, id, &condition);
+                self.mark_pending(session, id, &condition);
                 CommandReply::Now(Verdict::Deferred)
             }
             Wait::Barrier(timeout) => {
@@ -215,7 +215,7 @@ impl Owner {
         }
         // After the timeout is recorded, because only a wait in a slow cluster is charged.
         self.charge_wait(&waiting);
-        self.mark_overdue(waiting.session, &waiting.producer, &waiting.condition);
+        self.mark_pending(waiting.session, &waiting.producer, &waiting.condition);
         let Some(producer) = self.producers.get_mut(&waiting.producer) else {
             return waiting.condition.verdict_if_uncommitted();
         };

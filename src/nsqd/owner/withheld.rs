@@ -184,7 +184,7 @@ impl Owner {
         let Some(id) = served.flatten() else {
             return false;
         };
-        self.set_overdue(&id);
+        self.set_pending(&id);
         self.outage.on_topic_registered(&id, topic);
         true
     }

@@ -258,7 +258,7 @@ impl World {
         let node = &self.nodes[node_index];
         let (member, excuses) = (&node.member, &node.excuses);
         // The oracle knows the whole log, including deletes that this member has not applied.
-        if !member.owner.has_overdue()
+        if !member.owner.has_pending()
             || member.applied < self.log.len()
             || self.now < excuses.closed_until.max(node.resumed_at + 1_000)
         {

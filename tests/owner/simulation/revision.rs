@@ -27,7 +27,7 @@ impl World {
     /// The results of all scans that find something.
     fn scan_all(&self, node_index: usize) -> Vec<PendingRegistrations> {
         let member = &self.nodes[node_index].member;
-        if !member.owner.has_overdue() {
+        if !member.owner.has_pending() {
             return Vec::new();
         }
         TOPICS

@@ -73,7 +73,7 @@ impl Owner {
                     holders,
                 } => self.on_deleted(&topic, channel.as_ref(), holders),
                 Notification::ChannelNotFound { topic, channel } => {
-                    self.remove_overdue_name(&topic, Some(&channel));
+                    self.remove_pending_name(&topic, Some(&channel));
                     self.track_revival(&(topic, Some(channel)));
                 }
                 Notification::Used { name, is_new_use } => self.on_used(name, is_new_use),
@@ -324,7 +324,7 @@ impl Owner {
         holders: Vec<ProducerId>,
     ) {
         self.track_revival(&(topic.clone(), channel.cloned()));
-        self.remove_overdue_name(topic, channel.map(|channel| &**channel));
+        self.remove_pending_name(topic, channel.map(|channel| &**channel));
         if channel.is_none() {
             self.delete_withheld(topic);
         }
@@ -389,7 +389,7 @@ impl Owner {
         // An nsqd that was heard since is alive, and must not be unlisted until the next check.
         let wanted = self.wanted(&id, db);
         if wanted.is_some_and(|wanted| name.is_none_or(|name| wanted.is_served(&name))) {
-            self.set_overdue(&id);
+            self.set_pending(&id);
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
 use raftlookupd_raft::storage::registry::values::{ProducerId, UnixMillis};
 
-use super::overdue::OverdueProducers;
+use super::pending_producers::PendingProducers;
 use crate::nsqd::owner::Owner;
 use crate::nsqd::owner::session::Session;
 use crate::text::durations::to_millis;
@@ -33,9 +33,9 @@ impl Owner {
         // The snapshot does not show whether an orphan was deleted.
         self.outage.orphans.clear();
         // The index is built anew, because only the closed sessions are left.
-        *self.outage.overdue.edit() = OverdueProducers::default();
+        *self.outage.pending.edit() = PendingProducers::default();
         for id in Vec::from_iter(self.outage.closed_sessions.keys().cloned()) {
-            self.set_removals_overdue(&id);
+            self.set_removals_pending(&id);
         }
     }
 
@@ -60,7 +60,7 @@ impl Owner {
             if sessions.is_empty() {
                 self.forget_closed_sessions(&id);
             } else {
-                self.reindex_overdue(&id);
+                self.reindex_pending(&id);
             }
         }
     }
@@ -93,9 +93,9 @@ impl Owner {
             return;
         }
         if self.producers.contains_key(id) {
-            self.reindex_overdue(id);
+            self.reindex_pending(id);
         } else {
-            self.outage.overdue.edit().remove(id);
+            self.outage.pending.edit().remove(id);
         }
     }
 

@@ -149,7 +149,7 @@ impl Orphans {
 }
 
 impl Owner {
-    /// Keeps those of a session's overdue names that outlive it.
+    /// Keeps those of a session's pending names that outlive it.
     pub(in crate::nsqd::owner) fn keep_orphans(
         &mut self,
         names: Vec<SharedRegistrationKey>,
@@ -195,7 +195,7 @@ impl Owner {
         }
     }
 
-    /// Keeps serving the overdue topics and channels of sessions that have fallen silent, or whose nsqd the leader has
+    /// Keeps serving the pending topics and channels of sessions that have fallen silent, or whose nsqd the leader has
     /// expired. A machine that dies does not close its connections.
     pub(in crate::nsqd::owner) fn keep_orphans_of_dead_sessions(
         &mut self,
@@ -212,11 +212,11 @@ impl Owner {
         let mut dead = self.session_ids(id);
         dead.retain(|session| self.sessions.get(session).is_some_and(has_died));
         for session in dead {
-            let overdue = self.sessions.update(session, |session| {
+            let pending = self.sessions.update(session, |session| {
                 session.has_left_orphans = true;
                 session.unrecorded_names(None)
             });
-            self.keep_orphans(overdue.unwrap_or_default(), db);
+            self.keep_orphans(pending.unwrap_or_default(), db);
         }
     }
 }

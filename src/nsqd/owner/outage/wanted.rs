@@ -1,4 +1,4 @@
-//! Decides what responses say about one overdue producer: this member believes its own live sessions. PURE.
+//! Decides what responses say about one pending producer: this member believes its own live sessions. PURE.
 //!
 //! | a live session wants a name | served |
 //! |---|---|
@@ -56,7 +56,7 @@ impl WantedView<'_> {
                 .is_claim_recorded(self.member, self.id, topic, channel)
         };
         self.sessions.iter().any(|session| {
-            session.overdue.contains(topic, channel)
+            session.pending.contains(topic, channel)
                 || channel.is_none()
                     && session
                         .withheld
@@ -127,13 +127,13 @@ impl WantedView<'_> {
             })
     }
 
-    /// The number of overdue names, plus one if the attachment is unlisted.
+    /// The number of pending names, plus one if the attachment is unlisted.
     pub(super) fn count_pending(&self) -> usize {
         let names: usize = self
             .sessions
             .iter()
-            .filter(|session| session.next_overdue_name().is_some())
-            .map(|session| session.overdue.len())
+            .filter(|session| session.next_pending_name().is_some())
+            .map(|session| session.pending.len())
             .sum();
         names + usize::from(self.is_unlisted())
     }
@@ -188,7 +188,7 @@ impl Owner {
             return true;
         }
         // The nsqd has closed its last session here, and this incarnation or an earlier one could not commit that in time.
-        self.outage.overdue.has_removals(id)
+        self.outage.pending.has_removals(id)
             && self
                 .producers
                 .get(id)
@@ -208,7 +208,7 @@ impl Owner {
         has_quorum: bool,
     ) -> bool {
         let was_unregistered = self.was_unregistered_in_outage(id, topic, db);
-        if has_quorum && !was_unregistered && !self.outage.overdue.has_removals(id) {
+        if has_quorum && !was_unregistered && !self.outage.pending.has_removals(id) {
             return false;
         }
         let is_unregistered = was_unregistered
@@ -232,7 +232,7 @@ impl Owner {
     /// Whether an nsqd with a session has closed all earlier ones, and this member could not commit that in time. The
     /// registry then lists it for the topics of those sessions.
     pub(in crate::nsqd::owner) fn has_reconnected_before_commit(&self, id: &ProducerId) -> bool {
-        self.outage.overdue.has_removals(id)
+        self.outage.pending.has_removals(id)
             && self
                 .producers
                 .get(id)

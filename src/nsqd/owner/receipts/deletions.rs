@@ -61,13 +61,13 @@ impl Owner {
         topic: &'a Arc<str>,
     ) -> impl Iterator<Item = (&'a SharedRegistrationKey, u64)> {
         // If only this member's disk hangs, names stay pending although they are committed, and ahead of the deletion.
-        let committed = self.batches.overdue_claims(topic);
-        // The producer need not be overdue: a name that is recorded already would also be claimed again after the deletion.
+        let committed = self.batches.pending_claims(topic);
+        // The producer need not be pending: a name that is recorded already would also be claimed again after the deletion.
         let wanted = self
             .sessions
-            .with_overdue_names()
+            .with_pending_names()
             .map(|(_, session)| session)
-            .filter(|session| session.overdue.contains(topic, None))
+            .filter(|session| session.pending.contains(topic, None))
             // Nothing is proposed for a removed attachment before the nsqd's next command, which may never come.
             .filter(|session| {
                 let producer = self.producers.get(&session.producer);
@@ -87,7 +87,7 @@ impl Owner {
             .outage
             .orphans()
             .after(None, Some(topic))
-            .take_while(|_| !self.batches.is_oldest_overdue())
+            .take_while(|_| !self.batches.is_oldest_pending())
             .map(|name| (name, 0));
         wanted.chain(orphans)
     }

@@ -375,7 +375,7 @@ impl Cluster {
         let db = node.member.db.as_ref().unwrap_or(&EMPTY_REGISTRY);
         let context = self.query_context();
         let is_recorded = db.lists_topic(id, topic, context);
-        if !is_recorded && !node.member.owner.has_overdue() {
+        if !is_recorded && !node.member.owner.has_pending() {
             return false;
         }
         let pending = node.member.pending(

@@ -1,7 +1,7 @@
-//! Tracks the overdue producers: those for which this member could not commit a change in time. PURE.
+//! Tracks the pending producers: those for which this member could not commit a change in time. PURE.
 //!
 //! With a quorum, and apart from the [`recovery`](super::recovery), responses differ from the registry only for these
-//! producers, so [`pending`](super::pending) examines no others. A producer becomes overdue when one of its commands is
+//! producers, so [`pending`](super::pending) examines no others. A producer becomes pending when one of its commands is
 //! answered without a commit, or when a periodic check finds a difference that has lasted too long. Only that check ends
 //! the state.
 
@@ -14,7 +14,7 @@ pub(super) type ProducerSet = BTreeSet<Arc<ProducerId>>;
 
 /// The producers for which responses may differ from the registry.
 #[derive(Debug, Default)]
-pub(super) struct OverdueProducers {
+pub(super) struct PendingProducers {
     all: ProducerSet,
     /// The producers that the registry may list for too many topics.
     with_removals: ProducerSet,
@@ -24,7 +24,7 @@ pub(super) struct OverdueProducers {
     topics: BTreeMap<Arc<ProducerId>, BTreeSet<Arc<str>>>,
 }
 
-impl OverdueProducers {
+impl PendingProducers {
     pub(super) fn all(&self) -> &ProducerSet {
         &self.all
     }
@@ -98,19 +98,19 @@ impl OverdueProducers {
         }
     }
 
-    /// Checks that the two indexes are inverses, and have only overdue producers.
+    /// Checks that the two indexes are inverses, and have only pending producers.
     pub(super) fn check_invariants(&self) {
         let mut inverse = BTreeMap::<Arc<str>, ProducerSet>::new();
         for (id, topics) in &self.topics {
-            assert!(self.all.contains(id), "{id:?} is indexed, but not overdue");
+            assert!(self.all.contains(id), "{id:?} is indexed, but not pending");
             for topic in topics {
                 inverse.entry(topic.clone()).or_default().insert(id.clone());
             }
         }
-        assert_eq!(self.by_topic, inverse, "the overdue producers by topic");
+        assert_eq!(self.by_topic, inverse, "the pending producers by topic");
         assert!(
             self.with_removals.is_subset(&self.all),
-            "a producer with removals is not overdue"
+            "a producer with removals is not pending"
         );
     }
 }
