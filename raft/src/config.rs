@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::allowlist::Networks;
 use crate::error::{Error, Result};
-use crate::health::{Alarm, CommonSetting};
+use crate::health::{Alarm, ReportedValue};
 use crate::peer::connection::Security;
 use crate::timing::SNAPSHOT_CHUNK_TIMEOUT;
 
@@ -94,7 +94,7 @@ pub struct MemberConfig {
     /// How long topics and channels without producers are kept; zero keeps them indefinitely.
     pub registration_retention: Duration,
     /// Settings that the members compare with each other.
-    pub common_settings: Vec<CommonSetting>,
+    pub common_settings: Vec<ReportedValue>,
     /// Reports what the member is waiting for while it starts.
     pub startup: StartupStatus,
     /// The files that were changed and can no longer be loaded.

@@ -17,7 +17,7 @@ mod verdict;
 pub use crate::fitness::quorum::BrokenLink;
 pub use crate::fitness::{MAX_QUORUM_AGE, is_running};
 pub use crate::timing::{PEER_SILENCE_TIMEOUT, SUSPENSION_THRESHOLD};
-pub use alarm::{Alarm, AlarmKind, CommonSetting, RaisedAlarm, SettingMismatch};
+pub use alarm::{Alarm, AlarmKind, RaisedAlarm, ReportedValue, SettingMismatch};
 pub(crate) use format::describe_rollback;
 pub use format::human_duration;
 pub(crate) use link_error::LinkError;

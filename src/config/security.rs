@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 
 use crate::auth::AccessRules;
 use crate::config::Config;
@@ -78,7 +78,7 @@ const ANONYMOUS_SETTING: &str = "anonymous in --auth-file";
 const TOKENS_SETTING: &str = "the checksum of the tokens in --auth-file";
 
 /// A member's security settings that cannot change while it runs.
-pub(crate) fn from_config(config: &Config) -> Vec<CommonSetting> {
+pub(crate) fn from_config(config: &Config) -> Vec<ReportedValue> {
     let value = |flag: &SecurityFlag| if (flag.is_set)(config) { SET } else { NOT_SET };
     SECURITY_FLAGS
         .iter()
@@ -87,7 +87,7 @@ pub(crate) fn from_config(config: &Config) -> Vec<CommonSetting> {
 }
 
 /// The security settings in a member's auth file.
-pub(crate) fn from_access_rules(rules: &AccessRules) -> [CommonSetting; 2] {
+pub(crate) fn from_access_rules(rules: &AccessRules) -> [ReportedValue; 2] {
     [
         setting(
             ANONYMOUS_SETTING,
@@ -97,9 +97,9 @@ pub(crate) fn from_access_rules(rules: &AccessRules) -> [CommonSetting; 2] {
     ]
 }
 
-fn setting(flag: &str, value: &str) -> CommonSetting {
-    CommonSetting {
-        flag: flag.into(),
+fn setting(flag: &str, value: &str) -> ReportedValue {
+    ReportedValue {
+        key: flag.into(),
         value: value.into(),
     }
 }
@@ -114,7 +114,7 @@ pub(crate) struct SecurityDifferences {
 }
 
 /// Compares the settings that members have reported, by name. A member that has not reported a setting is left out.
-pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDifferences {
+pub(crate) fn compare(members: &[(String, Vec<ReportedValue>)]) -> SecurityDifferences {
     let mut differences = SecurityDifferences::default();
     for flag in SECURITY_FLAGS
         .iter()
@@ -123,7 +123,7 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDiffe
     {
         let mut by_value: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (name, settings) in members {
-            if let Some(setting) = settings.iter().find(|setting| setting.flag == flag) {
+            if let Some(setting) = settings.iter().find(|setting| setting.key == flag) {
                 by_value.entry(&setting.value).or_default().insert(name);
             }
         }
@@ -151,7 +151,7 @@ pub(crate) fn compare(members: &[(String, Vec<CommonSetting>)]) -> SecurityDiffe
 }
 
 /// The security flags that any member has, with placeholders for their values.
-pub(crate) fn flags_in_use(members: &[(String, Vec<CommonSetting>)]) -> Vec<String> {
+pub(crate) fn flags_in_use(members: &[(String, Vec<ReportedValue>)]) -> Vec<String> {
     let is_used = |flag: &&SecurityFlag| {
         let set = setting(flag.name, SET);
         members.iter().any(|(_, settings)| settings.contains(&set))

@@ -2,7 +2,7 @@
 //!
 //! The address travels among the settings that members report without comparing them.
 
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 
 /// The key has the ID, because a member shares its name with its replacement.
 fn key(id: u64) -> String {
@@ -10,19 +10,19 @@ fn key(id: u64) -> String {
 }
 
 /// What the member with this ID reports.
-pub(crate) fn http_address_setting(id: u64, address: &str) -> CommonSetting {
-    CommonSetting {
-        flag: key(id),
+pub(crate) fn http_address_setting(id: u64, address: &str) -> ReportedValue {
+    ReportedValue {
+        key: key(id),
         value: address.into(),
     }
 }
 
 /// The address that the member with this ID has last reported.
 pub(crate) fn find_http_address(
-    members: &[(String, Vec<CommonSetting>)],
+    members: &[(String, Vec<ReportedValue>)],
     id: u64,
 ) -> Option<String> {
     let key = key(id);
     let mut settings = members.iter().flat_map(|(_, settings)| settings);
-    Some(settings.find(|setting| setting.flag == key)?.value.clone())
+    Some(settings.find(|setting| setting.key == key)?.value.clone())
 }

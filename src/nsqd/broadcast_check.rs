@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::{ListingState, SessionId};
@@ -81,21 +81,21 @@ impl BroadcastCheck {
     }
 
     /// What this member reports to the others.
-    pub(crate) fn setting(&self) -> CommonSetting {
+    pub(crate) fn setting(&self) -> ReportedValue {
         let address = self
             .was_asked
             .load(Ordering::Relaxed)
             .then(|| self.address.clone());
-        CommonSetting {
-            flag: ASKED_SETTING.into(),
+        ReportedValue {
+            key: ASKED_SETTING.into(),
             value: address.unwrap_or_default(),
         }
     }
 
     /// Members that announce one address are behind a load balancer, so a request to any of them counts for all.
-    pub(crate) fn on_reports(&self, members: &[(String, Vec<CommonSetting>)]) {
+    pub(crate) fn on_reports(&self, members: &[(String, Vec<ReportedValue>)]) {
         let mut settings = members.iter().flat_map(|(_, settings)| settings);
-        if settings.any(|setting| setting.flag == ASKED_SETTING && setting.value == self.address) {
+        if settings.any(|setting| setting.key == ASKED_SETTING && setting.value == self.address) {
             self.was_asked.store(true, Ordering::Relaxed);
         }
     }

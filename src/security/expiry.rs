@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use raftlookupd_raft::health::{CommonSetting, human_duration};
+use raftlookupd_raft::health::{ReportedValue, human_duration};
 use rustls::pki_types::UnixTime;
 
 use crate::security::describe::format_time;
@@ -21,11 +21,11 @@ const EXPIRY_PREFIX: &str = "the expiry of --";
 const START_PREFIX: &str = "the start of the validity of --";
 
 /// The settings that report the validity period of the certificate in the file of each flag, in seconds since the Unix epoch.
-pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<CommonSetting> {
+pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<ReportedValue> {
     let to_settings = |(flag, period): (&str, Range<u64>)| {
         [(EXPIRY_PREFIX, period.end), (START_PREFIX, period.start)].map(|(prefix, seconds)| {
-            CommonSetting {
-                flag: format!("{prefix}{flag}"),
+            ReportedValue {
+                key: format!("{prefix}{flag}"),
                 value: seconds.to_string(),
             }
         })
@@ -34,10 +34,10 @@ pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<Common
 }
 
 /// The times in the settings with this prefix, by flag.
-fn decode<'a>(settings: &'a [CommonSetting], prefix: &str) -> BTreeMap<&'a str, u64> {
-    let decode = |setting: &'a CommonSetting| {
+fn decode<'a>(settings: &'a [ReportedValue], prefix: &str) -> BTreeMap<&'a str, u64> {
+    let decode = |setting: &'a ReportedValue| {
         Some((
-            setting.flag.strip_prefix(prefix)?,
+            setting.key.strip_prefix(prefix)?,
             setting.value.parse().ok()?,
         ))
     };
@@ -46,7 +46,7 @@ fn decode<'a>(settings: &'a [CommonSetting], prefix: &str) -> BTreeMap<&'a str, 
 
 /// One sentence for each certificate that has expired or expires soon, the earliest first. `now` is in seconds since
 /// the Unix epoch.
-pub(crate) fn expiry_warnings(members: &[(String, Vec<CommonSetting>)], now: u64) -> Vec<String> {
+pub(crate) fn expiry_warnings(members: &[(String, Vec<ReportedValue>)], now: u64) -> Vec<String> {
     let mut expiring: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
     for (member, settings) in members {
         let starts = decode(settings, START_PREFIX);
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn the_settings_have_the_names_that_peers_recognize() {
         let settings = expiry_settings([("tls-cert", 1..2)].into());
-        let settings = Vec::from_iter(settings.iter().map(|it| (&*it.flag, &*it.value)));
+        let settings = Vec::from_iter(settings.iter().map(|it| (&*it.key, &*it.value)));
         assert_eq!(
             settings,
             [

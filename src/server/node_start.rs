@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 use raftlookupd_raft::storage::data_dir::is_in_use;
 use raftlookupd_raft::storage::fs::durable::disk_space;
 use raftlookupd_raft::{BootstrapMode, MemberConfig, NodeHandle, StartupStatus, UnusableFiles};
@@ -122,7 +122,7 @@ const RETENTION_KEY: &str = "the flag --registration-retention";
 
 /// Settings that all members should share. If they differ, the response to a lookup depends on the member, or the
 /// expiry of names depends on the leader.
-fn common_settings(config: &Config) -> Vec<CommonSetting> {
+fn common_settings(config: &Config) -> Vec<ReportedValue> {
     let settings = [
         (
             "--inactive-producer-timeout",
@@ -132,8 +132,8 @@ fn common_settings(config: &Config) -> Vec<CommonSetting> {
         (RETENTION_KEY, config.registration_retention),
     ];
     settings
-        .map(|(flag, value)| CommonSetting {
-            flag: flag.into(),
+        .map(|(flag, value)| ReportedValue {
+            key: flag.into(),
             value: format_duration(value),
         })
         .into()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftlookupd_raft::NodeHandle;
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 
 use crate::auth::AuthFile;
 use crate::config::Config;
@@ -23,7 +23,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// What this member reports.
 #[derive(Clone)]
 pub(super) struct SettingsExchange {
-    flags: Vec<CommonSetting>,
+    flags: Vec<ReportedValue>,
     http_address: String,
     auth: Option<Arc<AuthFile>>,
     /// Has the expiries of the certificates in use.

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::health::format::{describe_rollback, human_duration, human_size};
 use crate::timing::WITNESS_TIMEOUT;
 
-/// A setting that must be the same at all members, as operators write it.
+/// A value that a member reports to its peers: a setting, an address, a certificate's expiry or the state of its repairs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommonSetting {
-    /// The flag, with dashes.
-    pub flag: String,
+pub struct ReportedValue {
+    /// What the value is. For a setting, this is the flag with its dashes.
+    pub key: String,
     /// Its value.
     pub value: String,
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::cluster_state::feature_levels::FeatureLevels;
 use crate::cluster_state::view::ClusterView;
 use crate::consensus::registry_state::RegistryState;
-use crate::health::{Alarm, CommonSetting, RaisedAlarm, SettingMismatch};
+use crate::health::{Alarm, RaisedAlarm, ReportedValue, SettingMismatch};
 use crate::membership_change::ReplicationProgress;
 use crate::monitor::alarms::OwnAlarms;
 use crate::monitor::settings::SettingsComparison;
@@ -42,7 +42,7 @@ struct MemberRecord {
     /// The address at which nsqds reach the member.
     tcp_address: Option<String>,
     /// The member's name, and its settings.
-    settings: Option<(String, Vec<CommonSetting>)>,
+    settings: Option<(String, Vec<ReportedValue>)>,
 }
 
 /// What this member reports, and what the others have last reported.
@@ -88,7 +88,7 @@ impl Reports {
     pub(crate) fn peer_settings(
         &self,
         is_included: impl Fn(MemberId) -> bool,
-    ) -> Vec<(String, Vec<CommonSetting>)> {
+    ) -> Vec<(String, Vec<ReportedValue>)> {
         let members = self.members.lock();
         members
             .iter()
@@ -106,7 +106,7 @@ impl Reports {
             .collect()
     }
 
-    fn record_settings(&self, id: MemberId, peer: &str, theirs: &[CommonSetting]) {
+    fn record_settings(&self, id: MemberId, peer: &str, theirs: &[ReportedValue]) {
         let settings = (peer.into(), theirs.into());
         let previous = self.update(id, |record| record.settings.replace(settings));
         let (_, previous) = previous.unwrap_or_default();
@@ -302,7 +302,7 @@ pub(crate) mod tests {
         reports_with(resource_limits(0), Vec::new())
     }
 
-    fn reports_with(limits: Arc<ResourceLimits>, own: Vec<CommonSetting>) -> Arc<Reports> {
+    fn reports_with(limits: Arc<ResourceLimits>, own: Vec<ReportedValue>) -> Arc<Reports> {
         let alarms = OwnAlarms::new(
             "m1".into(),
             limits,
@@ -382,11 +382,11 @@ pub(crate) mod tests {
         });
     }
 
-    fn settings(values: &[(&str, &str)]) -> Vec<CommonSetting> {
+    fn settings(values: &[(&str, &str)]) -> Vec<ReportedValue> {
         values
             .iter()
-            .map(|(flag, value)| CommonSetting {
-                flag: (*flag).into(),
+            .map(|(flag, value)| ReportedValue {
+                key: (*flag).into(),
                 value: (*value).into(),
             })
             .collect()

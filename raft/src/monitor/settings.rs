@@ -3,18 +3,18 @@
 
 use parking_lot::Mutex;
 
-use crate::health::{CommonSetting, SettingMismatch};
+use crate::health::{ReportedValue, SettingMismatch};
 
 /// The settings of this member, and how those of the other members differ.
 #[derive(Debug)]
 pub(crate) struct SettingsComparison {
-    own: Vec<CommonSetting>,
+    own: Vec<ReportedValue>,
     /// The settings whose differences are no alarm, such as those of security. The caller of the crate compares them.
-    informative: Mutex<Vec<CommonSetting>>,
+    informative: Mutex<Vec<ReportedValue>>,
 }
 
 impl SettingsComparison {
-    pub(crate) fn new(own: Vec<CommonSetting>) -> SettingsComparison {
+    pub(crate) fn new(own: Vec<ReportedValue>) -> SettingsComparison {
         SettingsComparison {
             own,
             informative: Mutex::default(),
@@ -22,20 +22,20 @@ impl SettingsComparison {
     }
 
     /// All settings of this member. Peers do not compare the informative settings with their own.
-    pub(crate) fn for_peers(&self) -> Vec<CommonSetting> {
+    pub(crate) fn for_peers(&self) -> Vec<ReportedValue> {
         [&self.own[..], &self.informative.lock()].concat()
     }
 
-    pub(crate) fn set_informative(&self, settings: Vec<CommonSetting>) {
+    pub(crate) fn set_informative(&self, settings: Vec<ReportedValue>) {
         *self.informative.lock() = settings;
     }
 
     /// Either member may have settings that the other does not know.
-    pub(super) fn differences(&self, peer: &str, theirs: &[CommonSetting]) -> Vec<SettingMismatch> {
-        let mismatch = |own: &CommonSetting| {
-            let their = theirs.iter().find(|their| their.flag == own.flag)?;
+    pub(super) fn differences(&self, peer: &str, theirs: &[ReportedValue]) -> Vec<SettingMismatch> {
+        let mismatch = |own: &ReportedValue| {
+            let their = theirs.iter().find(|their| their.key == own.key)?;
             (own.value != their.value).then(|| SettingMismatch {
-                flag: own.flag.clone(),
+                flag: own.key.clone(),
                 own_value: own.value.clone(),
                 peer: peer.into(),
                 peer_value: their.value.clone(),
@@ -48,8 +48,8 @@ impl SettingsComparison {
     pub(super) fn log_changes(
         &self,
         peer: &str,
-        previous: &[CommonSetting],
-        theirs: &[CommonSetting],
+        previous: &[ReportedValue],
+        theirs: &[ReportedValue],
     ) {
         let before = self.differences(peer, previous);
         let differing = self.differences(peer, theirs);

@@ -19,7 +19,7 @@ use crate::consensus::registry_state::TopicWatch;
 use crate::environment::Environment;
 use crate::error::{self, Error, Result};
 use crate::fitness::is_running;
-use crate::health::{Alarm, CommonSetting, Health, MemberHealth, Role, VoterChange, WriteTimes};
+use crate::health::{Alarm, Health, MemberHealth, ReportedValue, Role, VoterChange, WriteTimes};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::node::Node;
 use crate::node::status::{MemberStatus, NodeMetrics, Status};
@@ -480,17 +480,17 @@ impl NodeHandle {
     }
 
     /// Sets further settings that this member reports to its peers, and whose differences raise no alarm.
-    pub fn report_settings(&self, settings: Vec<CommonSetting>) {
+    pub fn report_settings(&self, settings: Vec<ReportedValue>) {
         self.node.reports.settings.set_informative(settings);
     }
 
     /// The name and the last reported settings of each member, including this one.
-    pub fn settings_by_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+    pub fn settings_by_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
         self.settings_of(|_| true)
     }
 
     /// The same for the members whose processes respond now.
-    pub fn settings_by_running_member(&self) -> Vec<(String, Vec<CommonSetting>)> {
+    pub fn settings_by_running_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
         let contacts = self.node.peers.contacts();
         self.settings_of(|id| is_running(contacts.since_last_response(id)))
     }
@@ -498,7 +498,7 @@ impl NodeHandle {
     fn settings_of(
         &self,
         is_included: impl Fn(MemberId) -> bool,
-    ) -> Vec<(String, Vec<CommonSetting>)> {
+    ) -> Vec<(String, Vec<ReportedValue>)> {
         let settings = &self.node.reports.settings;
         let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
         members.extend(self.node.reports.peer_settings(is_included));

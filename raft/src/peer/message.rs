@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::health::{CommonSetting, RaisedAlarm};
+use crate::health::{RaisedAlarm, ReportedValue};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::types::{LeaderId, LogId, PeerNode, TypeConfig, Vote};
 
@@ -421,7 +421,7 @@ pub(crate) struct ReportRequest;
 pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
     /// The settings that must be the same at all members.
-    pub(crate) settings: Vec<CommonSetting>,
+    pub(crate) settings: Vec<ReportedValue>,
     /// Always `None`, and never read. A placeholder, because fields are encoded by position.
     pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.

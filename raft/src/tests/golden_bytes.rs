@@ -18,7 +18,7 @@ use raftlookupd_test_kit::golden::{GoldenCase, check};
 use crate::membership_change::{AffectedMember, MembershipChange, ReplicationProgress};
 use crate::cluster_state::identity::{Identity, OwnMembership};
 use crate::cluster_state::rollback_file::StoredRollback;
-use crate::health::{AlarmKind, CommonSetting, LinkError, RaisedAlarm};
+use crate::health::{AlarmKind, ReportedValue, LinkError, RaisedAlarm};
 use crate::consensus::applied_state::AppliedState;
 use crate::node::uncommitted_disconnects;
 use crate::peer::identity::known_peers::{KnownPeers, StoredPeers};
@@ -205,7 +205,7 @@ fn responses_are_unchanged() {
     let response = HelloResponse { identity: hello(), cluster_id: Some(8), is_loaded: true, cluster: Some(formed) };
     let progress = ReplicationProgress { id: 2, lag: Some(3), since_last_ack: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
-    let setting = CommonSetting { flag: "--f".into(), value: "v".into() };
+    let setting = ReportedValue { key: "--f".into(), value: "v".into() };
     let report = MemberReport { alarms: vec![alarm], settings: vec![setting], grace_cutoff: None, tcp_address: "h:1".into(), state_hash: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
     let log = LogInfo { term: 2, last_log_id: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
     check_all_variants::<Response>(&[

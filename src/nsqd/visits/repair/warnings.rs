@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raftlookupd_raft::health::CommonSetting;
+use raftlookupd_raft::health::ReportedValue;
 
 const STATE_SETTING: &str = "the state of repairs";
 
@@ -15,23 +15,23 @@ const WORKING: &str = "working";
 const FAILING: &str = "failing";
 
 /// What a member reports, given the number of nsqds that it cannot repair; `None` if its repairs are off.
-pub(crate) fn repair_setting(unreachable_nsqds: Option<usize>) -> CommonSetting {
+pub(crate) fn repair_setting(unreachable_nsqds: Option<usize>) -> ReportedValue {
     let state = match unreachable_nsqds {
         None => OFF,
         Some(0) => WORKING,
         Some(_) => FAILING,
     };
-    CommonSetting {
-        flag: STATE_SETTING.into(),
+    ReportedValue {
+        key: STATE_SETTING.into(),
         value: state.into(),
     }
 }
 
 /// Returns a sentence for each problem. Members that have not reported their state are left out.
-pub(crate) fn repair_warnings(members: &[(String, Vec<CommonSetting>)]) -> Vec<String> {
+pub(crate) fn repair_warnings(members: &[(String, Vec<ReportedValue>)]) -> Vec<String> {
     let names_with = |states: &[&str]| {
-        let matches = |setting: &CommonSetting| {
-            setting.flag == STATE_SETTING && states.contains(&&*setting.value)
+        let matches = |setting: &ReportedValue| {
+            setting.key == STATE_SETTING && states.contains(&&*setting.value)
         };
         let names: BTreeSet<&str> = members
             .iter()
