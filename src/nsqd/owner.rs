@@ -177,6 +177,8 @@ pub struct Owner {
     outage: OutageState,
     member_deletions: MemberDeletions,
     lacked_topics: LackedTopics,
+    /// Whether this member tries to adopt nsqds.
+    adopts: bool,
     /// The last producer that was checked for silence.
     check_cursor: Option<Arc<ProducerId>>,
     effects: Vec<Effect>,
@@ -220,6 +222,7 @@ impl Owner {
             outage: OutageState::default(),
             member_deletions: MemberDeletions::default(),
             lacked_topics: LackedTopics::default(),
+            adopts: false,
             check_cursor: None,
             effects: Vec::new(),
             discarded: Vec::new(),

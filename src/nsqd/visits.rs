@@ -85,6 +85,7 @@ impl<E: Environment> Visits<E> {
         seed: u64,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
+        environment.set_adopts(true);
         Arc::new(Visits {
             environment,
             scheduler: Mutex::new(Scheduler::new(max_visits, seed)),

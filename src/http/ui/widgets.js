@@ -116,7 +116,7 @@ export function strandedBanner(state) {
   ], adopted?.count > 0 && banner("warning",
     headline(adopted, "connected to only one member, and only since late in the outage of another"),
     "Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart. ",
-    "Bring the other member back, or check that the nsqd has a --lookupd-tcp-address for each member."));
+    "Unless it uses a load balancer, bring the other member back, or give the nsqd a --lookupd-tcp-address for each member."));
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this member has added its address to the nsqd's lookupds | [`Close::Adopted`] |
 //! | the nsqd connects while the registry shows that close, or a late member | the same, because it has been adopted before |
+//! | the same, but this member adopts nothing, as behind a load balancer | ordinary |
 //! | the nsqd's own session makes this member late | ordinary, because a slow load balancer looks the same |
 //! | the nsqd sends a PING, and none of its members is absent | ordinary again, unless this member has yet to withdraw |
 //! | this member has withdrawn its address | [`Close::Withdrawn`] |
@@ -16,6 +17,11 @@ use super::producer::ProducerState;
 use super::{LocalMember, Owner};
 
 impl Owner {
+    /// Tells the owner whether this member tries to adopt nsqds.
+    pub fn set_adopts(&mut self, adopts: bool) {
+        self.adopts = adopts;
+    }
+
     /// Sets the close of an nsqd whose lookupds this member has changed.
     pub fn set_adopter_close(&mut self, id: &ProducerId, close: Close) {
         if let Some(producer) = self.producers.get_mut(id) {
@@ -47,9 +53,10 @@ impl ProducerState {
     }
 
     /// Handles a PING. An adoption ends with its outage, or the nsqd's stop would raise the alert in any later one.
-    pub(super) fn check_adoption(&mut self, id: &ProducerId, db: &RegistrationDb) {
+    pub(super) fn check_adoption(&mut self, id: &ProducerId, adopts: bool, db: &RegistrationDb) {
         let close = self.lifecycle.adopter_close();
-        let lasts = |close: &Close| *close == Close::Adopted && db.has_absent_attachment(id);
+        let lasts =
+            |close: &Close| *close == Close::Adopted && adopts && db.has_absent_attachment(id);
         self.lifecycle.set_adopter_close(close.filter(lasts));
     }
 }

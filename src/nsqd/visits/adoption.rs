@@ -86,8 +86,14 @@ impl<E: Environment> Visits<E> {
         }
         let adopted = self.candidates.lock().begin_scan(self.now());
         let (this_member, time) = environment.member_and_time()?;
-        // A healthy day costs no more than this, and the nsqds behind a load balancer find another member by themselves.
-        if stranded.is_empty() && adopted.is_empty() || self.announces_balancer(this_member) {
+        // This is all that a healthy day costs.
+        if adopted.is_empty() && environment.read_registry(RegistrationDb::no_member_is_away)? {
+            return Some(());
+        }
+        // The nsqds behind a load balancer find another member by themselves.
+        let adopts = !self.announces_balancer(this_member);
+        environment.set_adopts(adopts);
+        if !adopts {
             return Some(());
         }
         let cluster = ClusterView {

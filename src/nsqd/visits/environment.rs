@@ -51,6 +51,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::confirm_deletion`].
     fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey);
 
+    /// See [`Owner::set_adopts`].
+    fn set_adopts(&self, adopts: bool);
+
     /// See [`Owner::set_adopter_close`].
     fn set_adopter_close(&self, id: &ProducerId, close: Close);
 

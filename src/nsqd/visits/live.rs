@@ -123,6 +123,10 @@ impl Environment for LiveEnvironment {
         self.owner.confirm_deletion(session, name);
     }
 
+    fn set_adopts(&self, adopts: bool) {
+        self.owner.set_adopts(adopts);
+    }
+
     fn set_adopter_close(&self, id: &ProducerId, close: Close) {
         self.owner.set_adopter_close(id, close);
     }

@@ -169,7 +169,9 @@ impl Owner {
             return;
         }
         // The registry may have been loading or out of date at the IDENTIFY, and a restored disconnect has had none.
-        producer.inherit_adoption(id, builder.local, builder.db);
+        if self.adopts {
+            producer.inherit_adoption(id, builder.local, builder.db);
+        }
         let mut reconciler = Reconciler {
             id,
             producer,

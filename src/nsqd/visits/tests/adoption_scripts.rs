@@ -281,6 +281,13 @@ async fn an_nsqd_that_a_slow_load_balancer_has_moved_is_not_kept_when_it_stops()
         assert_eq!(count_requests(&world, NSQD, "info") == 0, is_announced);
         world.connect_to(NSQD, 1);
         world.run_for(20_000).await;
+        // Without the announcement, the nsqd could not be told from one that was adopted before this restart.
+        if is_announced {
+            world.restart_member(1, Duration::ZERO).await;
+            world.run_for(5_000).await;
+            world.connect_to(NSQD, 1);
+            world.run_for(1_000).await;
+        }
         world.stop_nsqd(NSQD);
         world.run_for(2_000).await;
         assert_eq!(report(&world), "nothing");

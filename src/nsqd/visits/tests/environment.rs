@@ -103,6 +103,11 @@ impl Environment for SimulatedEnvironment {
         self.world.wake();
     }
 
+    fn set_adopts(&self, adopts: bool) {
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.set_adopts(adopts);
+    }
+
     fn set_adopter_close(&self, id: &ProducerId, close: Close) {
         let member = &mut self.world.state().cluster.nodes[self.member].member;
         member.owner.set_adopter_close(id, close);

@@ -132,9 +132,9 @@ impl World {
         task.abort();
         // Its visits must not reach the next process.
         assert!(task.await.unwrap_err().is_cancelled());
+        self.state().cluster.restart(member, load_time);
         self.start_visits(member);
         let mut state = self.state();
-        state.cluster.restart(member, load_time);
         state.cluster.replicate();
         for nsqd in &mut state.nsqds {
             nsqd.sessions[member] = None;
