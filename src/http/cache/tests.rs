@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http_body_util::BodyExt;
 use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
+use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{
     OwnedProducer, PRODUCERS_PER_REVISION, QueryContext, RegistrationDb,
 };
@@ -163,7 +164,7 @@ fn random_event(rng: &mut StdRng, at: UnixMillis) -> Event {
         },
         12 => Event::Detach {
             producer,
-            at: at.into(),
+            at: [Close::Withdrawn, Close::Adopted, Close::At(at)][rng.random_range(0..3)],
         },
         13 => Event::SetActive {
             producer,

@@ -127,7 +127,7 @@ impl<E: Environment> Visits<E> {
                     Some(at) => {
                         self.candidates
                             .lock()
-                            .observe_returned(self.now(), id, at, &cluster)
+                            .observe_returned(self.now(), id, at, &cluster);
                     }
                     None if !is_registered => self.candidates.lock().forget_addition(id),
                     None => {}

@@ -158,16 +158,21 @@ impl<E: Environment> Adopter<'_, E> {
         // A stopping member waits for this lock, so that it leaves no unused address behind.
         let _change = self.visits.changes.read().await;
         let at = self.confirm_is_needed().await?;
-        if !list.contains(address) {
+        let record = |list_after: Vec<String>| {
             let addition = Addition {
                 address: address.clone(),
-                earlier_list: list.to_vec(),
+                list: list_after,
                 start_time: self.visits.environment.start_time(client),
                 at,
                 withdrawn_at: None,
             };
-            candidates.lock().record_addition(&self.id, addition);
-        }
+            // Otherwise, the address is not this member's to withdraw.
+            if !list.contains(address) {
+                candidates.lock().record_addition(&self.id, addition);
+            }
+        };
+        // Before the request, because the session can begin and end before the response.
+        record([list, std::slice::from_ref(address)].concat());
         match add_lookupds(
             client,
             std::slice::from_ref(address),
@@ -175,7 +180,11 @@ impl<E: Environment> Adopter<'_, E> {
         )
         .await
         {
-            Ok(_) => Ok(true),
+            Ok(written) => {
+                // Another member may have added its address just before.
+                record(written);
+                Ok(true)
+            }
             Err(AdditionError::NotSent(error)) => {
                 candidates.lock().forget_addition(&self.id);
                 Err(error.into())
@@ -193,8 +202,7 @@ impl<E: Environment> Adopter<'_, E> {
 
     async fn wait_for_session(&self) -> Result<(), ()> {
         let deadline = Instant::now() + SESSION_TIMEOUT;
-        let environment = &self.visits.environment;
-        while environment.read_owner(|owner, _| owner.last_ping(&self.id).is_none()) {
+        while !self.has_session() {
             if Instant::now() >= deadline || self.is_stopping() {
                 // The nsqd may yet connect, and then close that session at once.
                 self.set_withdrawn(true);
@@ -217,9 +225,9 @@ impl<E: Environment> Adopter<'_, E> {
             self.visits.candidates.lock().forget_addition(&self.id);
             return Ok(());
         }
-        // `nsqds update` adds the other members, and its user counts on this one too.
+        // Whoever has added other members, as `nsqds update` does, or has left only this one, counts on its address.
         let mut gained = list.clone();
-        gained.retain(|entry| *entry != addition.address && !addition.earlier_list.contains(entry));
+        gained.retain(|entry| !addition.list.contains(entry));
         let all = Vec::from_iter(&self.members);
         let nsqd_ip = self.visits.environment.ip_of(client);
         if list.len() == 1 || !gained.is_empty() && self.names_member(&gained, &all, nsqd_ip).await
@@ -245,6 +253,11 @@ impl<E: Environment> Adopter<'_, E> {
 
     fn member(&self, id: MemberId) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.id == id)
+    }
+
+    fn has_session(&self) -> bool {
+        let environment = &self.visits.environment;
+        environment.read_owner(|owner, _| owner.last_ping(&self.id).is_some())
     }
 
     fn is_stopping(&self) -> bool {
@@ -279,6 +292,10 @@ impl<E: Environment> Adopter<'_, E> {
             .environment
             .member_and_time()
             .ok_or(Outcome::Postponed)?;
+        // A member whose disk is full cannot record the session that it has got, so the nsqd stays stranded.
+        if self.goal == Goal::Adopt && self.has_session() {
+            return Err(Outcome::Postponed);
+        }
         let is_needed = self.read(|db| match self.goal {
             Goal::Adopt => db
                 .stranded_since(&self.id)

@@ -39,6 +39,9 @@ const LATER_ADOPTER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How late an nsqd may act on a changed list. Each of its queued notifications can wait a second for a dead member.
 const LIST_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An adopted nsqd that restarts refuses the first attempts, which is no reason for a warning.
+const FAILURE_LOG_DELAY: Duration = Duration::from_secs(30);
+
 /// Each withdrawn address has delayed the nsqd's commands for some seconds. The last attempt comes after about three hours.
 const MAX_FAILED_OFFERS: u32 = 8;
 
@@ -90,7 +93,7 @@ pub(super) enum Outcome {
     Failed(String),
     /// The nsqd has not connected to an address that was added, as this text says.
     NotConnected(String),
-    /// The address stays, because the list has got further members.
+    /// The address stays, because somebody else has changed the list in a way that counts on it.
     Kept,
 }
 
@@ -98,7 +101,8 @@ pub(super) enum Outcome {
 #[derive(Debug, Clone)]
 pub(super) struct Addition {
     pub(super) address: String,
-    pub(super) earlier_list: Vec<String>,
+    /// The whole list, as this member has left it.
+    pub(super) list: Vec<String>,
     /// Identifies the nsqd's process. The next one may have the address from its configuration.
     pub(super) start_time: Option<i64>,
     pub(super) at: UnixMillis,
@@ -228,7 +232,7 @@ impl Candidates {
         self.due.pop_front()
     }
 
-    /// Returns whether this is the first failure since the nsqd has needed the visit.
+    /// Returns whether to log the failure, which happens once while the nsqd needs the visit.
     pub(super) fn finish(&mut self, now: Time, id: &ProducerId, outcome: &Outcome) -> bool {
         let Some(wait) = self.waits.get_mut(id) else {
             return false;
@@ -240,6 +244,7 @@ impl Candidates {
             Outcome::Done => drop(self.waits.remove(id)),
             Outcome::Kept if waited >= LATER_ADOPTER_TIMEOUT => self.forget_addition(id),
             Outcome::Kept | Outcome::Postponed => {}
+            Outcome::Failed(_) if waited < FAILURE_LOG_DELAY => {}
             Outcome::Failed(_) => return !std::mem::replace(&mut wait.has_failed, true),
             Outcome::NotConnected(_) => {
                 wait.failed_offers += 1;

@@ -350,3 +350,26 @@ async fn an_nsqd_that_has_failed_for_long_is_adopted_soon_after_it_recovers() {
     world.run_for(55_000).await;
     assert!(has_member(&world, NSQD));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_adopter_that_cannot_record_its_session_leaves_the_list_alone() {
+    let world = strand_nsqd().await;
+    world.state().cluster.commit_delay = Duration::from_secs(10);
+    world.run_for(60_000).await;
+    assert_eq!(count_requests(&world, NSQD, "put lookupds"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_may_be_a_copy_adopts_nothing() {
+    let world = strand_nsqd().await;
+    // Until its closes are committed, such a member has the original's nsqds.
+    world.state().cluster.commit_delay = FOREVER;
+    for node in &mut world.state().cluster.nodes {
+        node.member.owner.begin_at_new_address(Default::default());
+    }
+    world.run_for(100_000).await;
+    assert_eq!(
+        (report(&world), count_requests(&world, NSQD, "info")),
+        ("listed", 0)
+    );
+}

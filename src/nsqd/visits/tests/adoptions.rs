@@ -367,7 +367,7 @@ fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
 }
 
 #[test]
-fn neither_a_rolling_restart_nor_a_copy_asks_an_nsqd_for_its_list() {
+fn a_rolling_restart_asks_no_nsqd_for_its_list() {
     for_each_seed(async |seed| {
         let (world, mut random) = (start_world(seed), Random::new(seed, 1));
         (0..MEMBERS).for_each(|member| _ = add_nsqd(&world, &[v1_address(member)]));
@@ -380,15 +380,6 @@ fn neither_a_rolling_restart_nor_a_copy_asks_an_nsqd_for_its_list() {
             world.run_for(downtime + random.between(0, 20_000)).await;
         }
         world.run_for(30_000).await;
-        // From now on, the other two stand for copies, which announce new addresses and never meet this member.
-        let original = random.index(MEMBERS);
-        world.restart_member(original, FOREVER).await;
-        for copy in (0..MEMBERS).filter(|member| *member != original) {
-            world.restart_member(copy, Duration::ZERO).await;
-            let owner = &mut world.state().cluster.nodes[copy].member.owner;
-            owner.begin_at_new_address(Default::default());
-        }
-        world.run_for(100_000).await;
         for nsqd in 0..MEMBERS {
             assert_eq!(count_requests(&world, nsqd, "lookupds"), 0);
         }

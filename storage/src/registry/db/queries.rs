@@ -243,6 +243,7 @@ impl RegistrationDb {
             return Some(HiddenReason::Inactive);
         }
         let member = &self.members.get(&row.member)?.row;
+        // An adopter leaves no vacant attachment of its own incarnation, so this is all of `is_present` that matters.
         let is_absent = member.away.is_some() || member.incarnation != row.incarnation;
         if is_absent && self.producers.get(&row.producer)?.row.ended == Some(Close::Adopted) {
             return Some(HiddenReason::LeftAdopter);
