@@ -295,7 +295,7 @@ async fn replace(
     };
     let is_guarded = old.name != name && !args.force;
     if is_guarded {
-        check_no_nsqd_depends_on(client, &old, &members).await?;
+        check_no_nsqd_depends_on(client, &member_id_word(old.id)).await?;
     }
     let expected = if old.name == name {
         if !stops_responding(client, old.id).await? {
@@ -324,7 +324,9 @@ async fn replace(
         "id": new_id, "name": name, "replaced": { "id": old.id, "name": old.name },
     });
     // The wait can take minutes, in which an nsqd may have restarted with its configured lookupds.
-    if is_guarded && let Err(error) = check_no_nsqd_depends_on(client, &old, &members).await {
+    if is_guarded
+        && let Err(error) = check_no_nsqd_depends_on(client, &member_id_word(old.id)).await
+    {
         return Err(error.after_change(format!("{name} is a voter")));
     }
     if old.name != name
@@ -345,7 +347,7 @@ async fn replace(
         return Ok(());
     }
     if old.name == name {
-        report_unlisted_nsqds(&nsqds, name);
+        report_unlisted_nsqds(&nsqds, name, has_balancer(&members));
     }
     suggest_nsqds_update(
         client,
@@ -498,12 +500,8 @@ async fn remove(
     member: &str,
     force: bool,
 ) -> Result<(), CliError> {
-    // The token may not allow reading the members.
-    if !force
-        && let Ok(members) = client.current_members().await
-        && let Ok(Some(found)) = members.find(member)
-    {
-        check_no_nsqd_depends_on(client, found, &members).await?;
+    if !force {
+        check_no_nsqd_depends_on(client, member).await?;
     }
     let response = request_removal(client, member, force).await?;
     let text = format!("{} was removed\n", member_label(&response.body));
@@ -535,6 +533,7 @@ async fn request_removal(
 ) -> Result<WithJson<ChangedMember>, CliError> {
     // Only the leader decides which member is meant. The token may not even allow reading the members.
     let before = client.current_members().await.ok();
+    let is_balanced = before.as_ref().is_some_and(has_balancer);
     let existing = before.and_then(|members| members.find(member).ok()?.cloned());
     let nsqds = client.all_nsqds().await;
     let removed = client.remove_member(member, force).await;
@@ -553,7 +552,7 @@ async fn request_removal(
         }
         (response, _) => response,
     }?;
-    report_unlisted_nsqds(&nsqds, &response.body.name);
+    report_unlisted_nsqds(&nsqds, &response.body.name, is_balanced);
     Ok(response)
 }
 

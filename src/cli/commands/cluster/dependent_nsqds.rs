@@ -3,7 +3,7 @@
 //! The cluster forgets such an nsqd together with its member, so nobody adopts it, and no later command can name it.
 
 use super::stops_responding;
-use crate::api::{Member, Members, RegisteredNsqd};
+use crate::api::RegisteredNsqd;
 use crate::cli::client::ClusterClient;
 use crate::cli::fleet::lookupds::shares_tcp_address;
 use crate::cli::output::{join_some, print_note};
@@ -18,13 +18,19 @@ fn depends_on(nsqd: &RegisteredNsqd, member: &str) -> bool {
 /// Refuses to take away a running member while it is the only one of an nsqd.
 pub(super) async fn check_no_nsqd_depends_on(
     client: &ClusterClient,
-    member: &Member,
-    members: &Members,
+    member: &str,
 ) -> Result<(), CliError> {
-    // Each nsqd behind a load balancer has one member, and finds the next by itself.
-    if shares_tcp_address(member, members) {
+    let members = match client.members().await {
+        Ok(members) => members.body,
+        // A token for membership changes need not allow reading. The removal then says that it could not check.
+        Err(error) if error.kind == FailureKind::AccessDenied => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    // The leader refuses an unknown member. Each nsqd behind a load balancer has one member, and finds the next by itself.
+    let found = members.find(member).ok().flatten();
+    let Some(member) = found.filter(|found| !shares_tcp_address(found, &members)) else {
         return Ok(());
-    }
+    };
     let name = &member.name;
     let problem = match client.all_nsqds().await {
         Ok(mut nsqds) => {
@@ -40,8 +46,6 @@ pub(super) async fn check_no_nsqd_depends_on(
                 join_some(addresses, nsqds.len())
             )
         }
-        // A token for membership changes need not allow reading the nsqds.
-        Err(error) if error.kind == FailureKind::AccessDenied => return Ok(()),
         Err(error) => {
             format!("it may be the only member of an nsqd, and the nsqds cannot be listed: {error}")
         }
@@ -49,20 +53,27 @@ pub(super) async fn check_no_nsqd_depends_on(
     if stops_responding(client, member.id).await? {
         return Ok(());
     }
-    let addition = if members.members.len() == 1 {
-        "Add another member with raftlookupd cluster add. "
-    } else {
-        ""
+    let (first_step, last_resort) = match members.members.len() {
+        1 => (
+            "First add another member with raftlookupd cluster add. ",
+            "",
+        ),
+        _ => ("", " To go on anyway, add --force."),
     };
     let reason = format!(
-        "{name} stays, because {problem}\n{addition}Give each nsqd a --lookupd-tcp-address for each member. To do so \
-         until it restarts, run raftlookupd nsqds update --yes. To remove {name} anyway, add --force."
+        "{name} stays, because {problem}\n{first_step}Give each nsqd a --lookupd-tcp-address for each member. To do so \
+         until it restarts, run raftlookupd nsqds update --yes.{last_resort}\n\
+         If the nsqds use a load balancer, make its name the --broadcast-address of every member instead."
     );
     Err(CliError::new(FailureKind::Refused, reason))
 }
 
 /// Reports the nsqds whose configuration may have only this member, which has been removed.
-pub(super) fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliError>, member: &str) {
+pub(super) fn report_unlisted_nsqds(
+    before: &Result<Vec<RegisteredNsqd>, CliError>,
+    member: &str,
+    has_balancer: bool,
+) {
     if let Err(error) = before {
         print_note(&format!(
             "cannot tell whether an nsqd was connected only to {member}: {error}"
@@ -71,7 +82,7 @@ pub(super) fn report_unlisted_nsqds(before: &Result<Vec<RegisteredNsqd>, CliErro
     for nsqd in before.iter().flatten() {
         let problem = if depends_on(nsqd, member) {
             format!("was connected only to {member}, and is no longer listed")
-        } else if nsqd.adopted_from == [member] {
+        } else if nsqd.adopted_from == [member] && !has_balancer {
             format!(
                 "got its member late in the outage of {member}, so it may be configured with only {member}"
             )
