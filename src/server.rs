@@ -303,7 +303,6 @@ impl Member {
         self.settings_exchange.publish(&node);
         self.started = Some(node.clone());
         let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
-        tokio::spawn(address.watch_nsqds(&node, self.owner.clone()));
         let address_write = address.begin(&self.owner, node.peer_processes().inherited);
         if let Some(visits) = &self.visits {
             visits.open_data_path(&dir).await;
@@ -319,6 +318,7 @@ impl Member {
             _ = join(catch_up, self.check_inherited_nsqds(&node, serve_in)) => {}
             error = node.wait_for_fatal_error() => return Err(Error::Fatal(error)),
         }
+        tokio::spawn(address.watch_nsqds(node.clone(), self.owner.clone()));
         // A member that has merely moved must list all nsqds in its first response.
         self.owner.observe_peers(&node);
         self.local_token.set_data_path(&dir);

@@ -4,6 +4,7 @@
 //! must not send consumers to the nsqds of the original: `nsqd::owner::new_address` has the rules. The port also tells whose
 //! default [data path](super::data_path) it is.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -98,20 +99,30 @@ impl AnnouncedAddress {
     }
 
     /// Returns the task that names this member's nsqds if they do not follow it to a new address. Nobody adopts them, because
-    /// their member is present. Call it before the owner gives them up.
+    /// their member is present. Call it once the registry is current, and before the owner gives them up.
     pub(super) fn watch_nsqds(
         &self,
-        node: &NodeHandle,
+        node: NodeHandle,
         owner: OwnerHandle,
     ) -> impl Future<Output = ()> + use<> {
-        let mut nsqds = Vec::new();
+        let (mut nsqds, mut adopted) = (Vec::new(), BTreeSet::new());
         if self.former_record().is_some() {
             nsqds = node.read(|db| db.attached_producers(node.member_id()));
+            adopted.extend(
+                nsqds
+                    .iter()
+                    .filter(|id| node.read(|db| db.was_adopted(id)))
+                    .cloned(),
+            );
         }
         let address = self.current.clone();
         async move {
             sleep(RECONNECT_GRACE_PERIOD).await;
-            nsqds.retain(|id| owner.since_last_ping(id).is_none());
+            // Any other member will do, as behind a load balancer, but an adopter only until the nsqd restarts.
+            nsqds.retain(|id| {
+                owner.since_last_ping(id).is_none()
+                    && (adopted.contains(id) || node.read(|db| db.members_of(id).is_empty()))
+            });
             if !nsqds.is_empty() {
                 let named = nsqds.iter().take(MAX_NAMED_NSQDS);
                 tracing::warn!(
