@@ -35,7 +35,7 @@ impl ReusableTimer {
         &mut self,
         deadline: impl Fn() -> Instant,
         mut future: Pin<&mut F>,
-    ) -> impl Future<Output = io::Result<F::Output>> {
+    ) -> impl Future<Output = Result<F::Output, DeadlinePassed>> {
         let (mut unset, mut sleep) = (Some(self), None);
         poll_fn(move |context| {
             if let Poll::Ready(output) = future.as_mut().poll(context) {
@@ -48,8 +48,18 @@ impl ReusableTimer {
             if let Some(sleep) = &mut sleep {
                 ready!(Pin::new(sleep).poll(context));
             }
-            Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+            Poll::Ready(Err(DeadlinePassed))
         })
+    }
+}
+
+/// The error of a timeout. tokio's own cannot be constructed.
+#[derive(Debug)]
+pub(crate) struct DeadlinePassed;
+
+impl From<DeadlinePassed> for io::Error {
+    fn from(_: DeadlinePassed) -> io::Error {
+        io::ErrorKind::TimedOut.into()
     }
 }
 

@@ -65,6 +65,7 @@ fn is_nsq_client(accept: Option<&HeaderValue>) -> bool {
 }
 
 fn accepts(accept: Option<&HeaderValue>, media_type: &str) -> bool {
+    // Each lookup comes here. Comparing bytes saves the validation of `to_str`, and the setup of `contains`.
     let accept = accept.map(HeaderValue::as_bytes).unwrap_or_default();
     accept
         .windows(media_type.len())

@@ -27,6 +27,7 @@ pub(super) struct QueryParams(String);
 
 impl QueryParams {
     pub(super) fn parse(query: &str) -> Result<QueryParams, HttpError> {
+        // Each lookup comes here, and on a short query this loop is cheaper than the call behind `contains`.
         if query.bytes().any(|byte| byte == b';') || !has_valid_escapes(query) {
             return Err(HttpError::InvalidRequest);
         }

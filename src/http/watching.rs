@@ -49,7 +49,8 @@ impl<S: Sync> FromRequestParts<S> for LongPoll {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
-        // Most reads do not wait, and are not parsed for it.
+        // Most reads do not wait, and are not parsed for it. On a short query, `contains` takes longer to set up its
+        // search than this takes to finish.
         let may_wait = |query: &&str| query.as_bytes().windows(5).any(|part| part == b"wait=");
         let query = parts.uri.query().filter(may_wait);
         match query.map(QueryParams::parse) {

@@ -32,7 +32,7 @@ use crate::peer::identity::handshake::{
 };
 use crate::peer::identity::rollback::WitnessRecord;
 use crate::peer::message::{ConnectionClass, Response};
-use crate::reusable_timer::ReusableTimer;
+use crate::reusable_timer::{DeadlinePassed, ReusableTimer};
 use crate::socket_options::set_incoming_options;
 use crate::timing::{CONNECT_TIMEOUT, HANDSHAKE_RESPONSE_TIMEOUT, SECURITY_HANDSHAKE_TIMEOUT};
 
@@ -203,6 +203,12 @@ impl From<io::Error> for DialError {
 impl From<Elapsed> for DialError {
     fn from(elapsed: Elapsed) -> Self {
         io::Error::from(elapsed).into()
+    }
+}
+
+impl From<DeadlinePassed> for DialError {
+    fn from(passed: DeadlinePassed) -> Self {
+        io::Error::from(passed).into()
     }
 }
 

@@ -38,6 +38,8 @@ pub fn is_ephemeral(name: &str) -> bool {
 /// Identifies a producer: the address that a consumer dials.
 ///
 /// An nsqd connected to three members is one producer.
+///
+/// Decode it only from a slice. Its address is borrowed from the input before it is copied, which fails with a reader.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerId {
     /// As sent in IDENTIFY; never resolved.
