@@ -348,9 +348,7 @@ impl Member {
             && !has_any_kept_running()
             && !self.owner.may_be_copy()
         {
-            visits
-                .unlist_emptied_nsqds(node, &self.owner, self.max_visits)
-                .await;
+            visits.unlist_emptied_nsqds(node, self.max_visits).await;
         }
     }
 

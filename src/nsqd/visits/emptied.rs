@@ -9,48 +9,49 @@ mod rules;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::storage::registry::db::RegistrationDb;
+use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::environment::Environment;
 use super::{Target, Visits};
 use crate::net::address::join_host_port;
 use crate::nsqd::client::NsqdError;
-use crate::nsqd::handle::OwnerHandle;
-use rules::Check;
+use rules::{ChannelSearch, Check, channels_of};
 
 /// How long all checks together may delay the first lookups.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Visits {
-    /// Unlists this member's emptied nsqds. Call it before the registry is served: until then there are no visits, so the
-    /// checks can use the files of all `max_visits`.
+/// No topic has this name, so statistics that are limited to it have little more than the uptime.
+const NO_TOPIC: &str = "#";
+
+/// The registry of a starting member. [`Environment`] has it only once it is served.
+pub(crate) trait LoadedRegistry: Sync {
+    /// Runs a short query.
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
+
+    /// This member's id and the cluster's time.
+    fn member_and_time(&self) -> (MemberId, UnixMillis);
+}
+
+impl<E: Environment> Visits<E> {
+    /// Unlists this member's emptied nsqds. Call it before the registry is served: until then there are no other visits, so
+    /// the checks can use the files of all `max_visits`.
     pub(crate) async fn unlist_emptied_nsqds(
         &self,
-        node: &NodeHandle,
-        owner: &OwnerHandle,
+        registry: &impl LoadedRegistry,
         max_visits: usize,
     ) {
-        let member = node.member_id();
-        let nsqds = node.read(|db| db.attached_producers(member));
-        let checks = stream::iter(nsqds).for_each_concurrent(max_visits, async |id| {
-            // The repair deals with an nsqd that has connected.
-            if owner.since_last_ping(&id).is_some() {
-                return;
-            }
-            let Some(check) = node.read(|db| Check::plan(member, id, db)) else {
-                return;
-            };
-            let id = &check.nsqd.id;
+        let (member, _) = registry.member_and_time();
+        let nsqds = registry.read(|db| db.attached_producers(member));
+        let checks = stream::iter(nsqds).for_each_concurrent(max_visits, |id| async move {
             let nsqd = join_host_port(&id.broadcast_address, id.tcp_port);
-            match self.is_emptied(node, &check).await {
-                Ok(true) => {
-                    owner.unlist_emptied(id.clone(), check.last_connected_at, node.now());
-                    tracing::info!(
-                        nsqd,
-                        "an nsqd has restarted without its channels, so it is listed only once it connects"
-                    );
-                }
+            match self.unlist_if_emptied(registry, id).await {
+                Ok(true) => tracing::info!(
+                    nsqd,
+                    "an nsqd has restarted without its channels, so it is listed only once it connects"
+                ),
                 Ok(false) => {}
                 Err(error) => tracing::debug!(nsqd, %error, "could not ask an nsqd for its channels"),
             }
@@ -59,23 +60,59 @@ impl Visits {
         let _ = timeout(CHECK_TIMEOUT, checks).await;
     }
 
-    async fn is_emptied(&self, node: &NodeHandle, check: &Check) -> Result<bool, NsqdError> {
-        let (environment, nsqd) = (&self.environment, &check.nsqd);
-        let target = Target::new(&nsqd.id, &nsqd.info, &nsqd.remote_address, None);
-        let other_nsqd = check.other_nsqd_at_source.as_ref();
-        let other_nsqd = other_nsqd.map(|id| join_host_port(&id.broadcast_address, id.tcp_port));
-        let connector = &environment.connector;
-        let client = connector
-            .connect_beside(&target, || other_nsqd.clone())
-            .await?;
-        // Before the request, so that a slow response cannot make the connection look older than the process.
-        let now = node.now();
-        let uptime = environment.uptime(&client, &check.topic).await?;
-        if !check.has_restarted(uptime, now) {
+    /// Returns whether the nsqd is emptied.
+    async fn unlist_if_emptied(
+        &self,
+        registry: &impl LoadedRegistry,
+        id: ProducerId,
+    ) -> Result<bool, NsqdError> {
+        let (environment, (member, _)) = (&self.environment, registry.member_and_time());
+        // The repair deals with an nsqd that has connected.
+        if environment.read_owner(|owner, _| owner.last_ping(&id).is_some()) {
             return Ok(false);
         }
-        let stats = environment.topic_stats(&client, &check.topic).await?;
-        let topic = stats.topic(&check.topic);
-        Ok(check.lacks_channel(|channel| topic.is_some_and(|topic| topic.has_channel(channel))))
+        let Some(check) = registry.read(|db| Check::plan(member, id, db)) else {
+            return Ok(false);
+        };
+        let nsqd = &check.nsqd;
+        if !has_durable_channel(registry, &nsqd.id, |_, _| true).await {
+            return Ok(false);
+        }
+        let target = Target::new(&nsqd.id, &nsqd.info, &nsqd.remote_address, None);
+        let client = environment
+            .connect_beside(&target, check.other_nsqd_at_source.as_ref())
+            .await?;
+        // Before the request, so that a slow response cannot make the connection look older than the process.
+        let (_, now) = registry.member_and_time();
+        if !check.has_restarted(environment.uptime(&client, NO_TOPIC).await?, now) {
+            return Ok(false);
+        }
+        let stats = environment.stats(&client, None).await?;
+        let found = channels_of(&stats);
+        let is_emptied = has_durable_channel(registry, &nsqd.id, |topic, channel| {
+            !found.contains(&(topic, channel))
+        })
+        .await;
+        if is_emptied {
+            let (_, now) = registry.member_and_time();
+            environment.unlist_emptied(nsqd.id.clone(), check.last_connected_at, now);
+        }
+        Ok(is_emptied)
+    }
+}
+
+/// Whether this member has recorded a durable channel of an nsqd that matches.
+async fn has_durable_channel(
+    registry: &impl LoadedRegistry,
+    id: &ProducerId,
+    matches: impl Fn(&str, &str) -> bool,
+) -> bool {
+    let ((member, _), mut search) = (registry.member_and_time(), ChannelSearch::default());
+    loop {
+        if let Some(is_found) = registry.read(|db| search.step(member, id, db, &matches)) {
+            return is_found;
+        }
+        // The timeout can end the search only here.
+        yield_now().await;
     }
 }

@@ -51,6 +51,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::confirm_deletion`].
     fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey);
 
+    /// See [`Owner::unlist_emptied`].
+    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis);
+
     /// See [`Owner::set_adopts`].
     fn set_adopts(&self, adopts: bool);
 
@@ -71,6 +74,13 @@ pub(crate) trait Environment: Send + Sync + 'static {
         target: &Target,
     ) -> impl Future<Output = Result<Self::Client, NsqdError>> + Send;
 
+    /// The same at a starting member, which is told of another nsqd with that source address and HTTP port.
+    fn connect_beside(
+        &self,
+        target: &Target,
+        other_nsqd: Option<&ProducerId>,
+    ) -> impl Future<Output = Result<Self::Client, NsqdError>> + Send;
+
     /// The address at which the nsqd has responded.
     fn ip_of(&self, client: &Self::Client) -> IpAddr;
 
@@ -87,10 +97,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
         topic: &str,
     ) -> impl Future<Output = Result<Option<Duration>, NsqdError>> + Send;
 
-    /// The nsqd's statistics, with at most this one topic.
-    fn topic_stats(
+    /// The nsqd's statistics, of one topic or of all.
+    fn stats(
         &self,
         client: &Self::Client,
-        topic: &str,
+        topic: Option<&str>,
     ) -> impl Future<Output = Result<NsqdStats, NsqdError>> + Send;
 }

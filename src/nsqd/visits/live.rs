@@ -15,10 +15,12 @@ use tokio::task::spawn_blocking;
 
 use super::Visits;
 use super::connector::NsqdConnector;
+use super::emptied::LoadedRegistry;
 use super::environment::Environment;
 use super::repair::pause_file::PauseFile;
 use super::repair::slow_pauses::PAUSE_TIMEOUT;
 use super::scheduler::{PauseNote, Target};
+use crate::net::address::join_host_port;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{MAX_STATS_BYTES, NsqdClient, NsqdError};
 use crate::nsqd::handle::OwnerHandle;
@@ -34,7 +36,7 @@ const LARGE_STATS_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct LiveEnvironment {
     owner: OwnerHandle,
     node: watch::Receiver<Option<NodeHandle>>,
-    pub(super) connector: NsqdConnector,
+    connector: NsqdConnector,
     large_stats_permits: Semaphore,
     /// Set once this member has locked its data path.
     pause_file: OnceLock<Arc<PauseFile>>,
@@ -78,6 +80,16 @@ impl Visits {
     }
 }
 
+impl LoadedRegistry for NodeHandle {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        NodeHandle::read(self, query)
+    }
+
+    fn member_and_time(&self) -> (MemberId, UnixMillis) {
+        (self.member_id(), self.now())
+    }
+}
+
 impl Environment for LiveEnvironment {
     type Client = NsqdClient;
 
@@ -94,7 +106,7 @@ impl Environment for LiveEnvironment {
     }
 
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)> {
-        self.node().map(|node| (node.member_id(), node.now()))
+        self.node().map(|node| node.member_and_time())
     }
 
     fn members(&self) -> Vec<MemberStatus> {
@@ -121,6 +133,10 @@ impl Environment for LiveEnvironment {
 
     fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey) {
         self.owner.confirm_deletion(session, name);
+    }
+
+    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
+        self.owner.unlist_emptied(id, connected_at, now);
     }
 
     fn set_adopts(&self, adopts: bool) {
@@ -154,6 +170,15 @@ impl Environment for LiveEnvironment {
         Ok(client.with_pause_timeout(PAUSE_TIMEOUT))
     }
 
+    async fn connect_beside(
+        &self,
+        target: &Target,
+        other_nsqd: Option<&ProducerId>,
+    ) -> Result<NsqdClient, NsqdError> {
+        let address = || other_nsqd.map(|id| join_host_port(&id.broadcast_address, id.tcp_port));
+        self.connector.connect_beside(target, address).await
+    }
+
     fn ip_of(&self, client: &NsqdClient) -> IpAddr {
         client.ip()
     }
@@ -174,9 +199,13 @@ impl Environment for LiveEnvironment {
         client.uptime(topic, MAX_SMALL_STATS_BYTES).await
     }
 
-    async fn topic_stats(&self, client: &NsqdClient, topic: &str) -> Result<NsqdStats, NsqdError> {
+    async fn stats(
+        &self,
+        client: &NsqdClient,
+        topic: Option<&str>,
+    ) -> Result<NsqdStats, NsqdError> {
         match client
-            .stats_without_consumers(Some(topic), MAX_SMALL_STATS_BYTES)
+            .stats_without_consumers(topic, MAX_SMALL_STATS_BYTES)
             .await
         {
             Err(error @ NsqdError::ResponseTooLarge(_)) => {
@@ -185,9 +214,7 @@ impl Environment for LiveEnvironment {
                     self.large_stats_permits.acquire(),
                 );
                 let _permit = permit.await.map_err(|_| error)?;
-                client
-                    .stats_without_consumers(Some(topic), MAX_STATS_BYTES)
-                    .await
+                client.stats_without_consumers(topic, MAX_STATS_BYTES).await
             }
             stats => stats,
         }

@@ -1,7 +1,7 @@
 //! Runs the repairs of three members against simulated nsqds, on a simulated clock.
 //!
 //! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
-//! drives them all. `adoptions`, `histories`, `pauses`, `processes` and `member_deletions` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
+//! drives them all. `adoptions`, `emptied`, `histories`, `pauses`, `processes` and `member_deletions` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
 
 mod adoption_scripts;
 mod adoptions;
@@ -9,6 +9,7 @@ mod cluster;
 #[allow(dead_code, unreachable_pub)] // the tests of sessions use all of it
 #[path = "../../../tests/owner/driver/mod.rs"]
 mod driver;
+mod emptied;
 mod environment;
 mod histories;
 mod member_deletions;

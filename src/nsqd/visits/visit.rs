@@ -88,7 +88,7 @@ impl<E: Environment> Visitor<'_, E> {
             return Ok(());
         };
         let client = self.connect().await?;
-        let response = visits.environment.topic_stats(&client, topic).await?;
+        let response = visits.environment.stats(&client, Some(topic)).await?;
         match check.evaluate(topic, &response) {
             Finding::Confirmed(channels) => {
                 for channel in channels {

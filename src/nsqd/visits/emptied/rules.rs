@@ -7,23 +7,26 @@
 //! | has no recorded durable channel, so that no messages can be missed | not asked |
 //! | does not respond, or does not state its uptime | still listed, so that a firewall hides nobody |
 //! | has been running since it last connected to any member | still listed, even if somebody has deleted a channel there |
-//! | has all recorded durable channels of one topic | still listed, because it has kept its disk |
+//! | has all its recorded durable channels | still listed, because it has kept its disk |
 //! | otherwise | emptied, and counts as closed |
 
-use std::sync::Arc;
+use std::collections::HashSet;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
+use raftlookupd_raft::storage::registry::db::{
+    OwnedProducer, RegistrationDb, SharedRegistrationKey,
+};
 use raftlookupd_raft::storage::registry::values::{
     HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral,
 };
 
+use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::visits::repair::rules::has_restarted;
 
-/// How many of an nsqd's names are searched for durable channels.
-const MAX_NAMES: usize = 128;
+/// How many of an nsqd's names one step of a search examines.
+const NAMES_PER_STEP: usize = 128;
 
-/// What a member asks one nsqd, and what it expects.
+/// What a member knows about one nsqd that it may ask.
 #[derive(Debug)]
 pub(super) struct Check {
     /// With the source address that this member has seen, since another member's may mean another machine here.
@@ -33,28 +36,15 @@ pub(super) struct Check {
     pub(super) other_nsqd_at_source: Option<ProducerId>,
     /// When it last connected to any member.
     pub(super) last_connected_at: UnixMillis,
-    /// One topic is enough, because an empty disk lacks them all.
-    pub(super) topic: Arc<str>,
-    channels: Vec<Arc<str>>,
 }
 
 impl Check {
-    /// Returns `None` if the nsqd is not asked.
+    /// Returns `None` if this member has not recorded the nsqd.
     pub(super) fn plan(member: MemberId, id: ProducerId, db: &RegistrationDb) -> Option<Check> {
-        let names = db.recorded_claims_after(member, &id, None, MAX_NAMES);
-        let mut durable = names
-            .into_iter()
-            .filter_map(|(topic, channel)| Some((topic, channel?)))
-            .filter(|(topic, channel)| !is_ephemeral(topic) && !is_ephemeral(channel))
-            .peekable();
-        let topic = durable.peek()?.0.clone();
-        let of_topic = durable.take_while(|(other, _)| *other == topic);
         let nsqd = db.recorded_producer(member, id)?;
         let origin = HttpOrigin::new(&nsqd.remote_address, nsqd.info.http_port);
         let other = origin.and_then(|origin| db.other_recorded_at(origin, &nsqd.id));
         Some(Check {
-            channels: of_topic.map(|(_, channel)| channel).collect(),
-            topic,
             last_connected_at: db.attachment_times(&nsqd.id).max()?,
             other_nsqd_at_source: other.cloned(),
             nsqd,
@@ -65,10 +55,47 @@ impl Check {
         let since_connected = now.saturating_sub(self.last_connected_at);
         has_restarted(uptime, Duration::from_millis(since_connected))
     }
+}
 
-    pub(super) fn lacks_channel(&self, has_channel: impl Fn(&str) -> bool) -> bool {
-        !self.channels.iter().all(|channel| has_channel(channel))
+/// Searches the durable channels that a member has recorded for an nsqd, in steps of bounded work. One topic would not be
+/// enough, because a consumer that subscribes directly creates its topic and channel again.
+#[derive(Debug, Default)]
+pub(super) struct ChannelSearch {
+    cursor: Option<SharedRegistrationKey>,
+}
+
+impl ChannelSearch {
+    /// Returns whether any topic and channel match, once that is known.
+    pub(super) fn step(
+        &mut self,
+        member: MemberId,
+        id: &ProducerId,
+        db: &RegistrationDb,
+        matches: impl Fn(&str, &str) -> bool,
+    ) -> Option<bool> {
+        let names = db.recorded_claims_after(member, id, self.cursor.as_ref(), NAMES_PER_STEP);
+        let is_found = names
+            .iter()
+            .filter_map(|(topic, channel)| Some((topic, channel.as_ref()?)))
+            .any(|(topic, channel)| {
+                !is_ephemeral(topic) && !is_ephemeral(channel) && matches(topic, channel)
+            });
+        self.cursor = names.last().cloned();
+        (is_found || names.len() < NAMES_PER_STEP).then_some(is_found)
     }
+}
+
+/// All channels in an nsqd's statistics, each with its topic.
+pub(super) fn channels_of(stats: &NsqdStats) -> HashSet<(&str, &str)> {
+    let topics = stats.topics.iter();
+    topics
+        .flat_map(|topic| {
+            topic
+                .channels
+                .iter()
+                .map(|channel| (&*topic.name, &*channel.name))
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -141,17 +168,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_durable_channels_of_one_topic_are_expected() {
-        let mut names = vec!["a", "b#ephemeral/x", "c/x#ephemeral"];
-        assert!(check_of(&names).is_none());
-        names.extend(["d/x", "d/y", "d/z#ephemeral", "e/w"]);
-        let check = check_of(&names).unwrap();
-        assert_eq!(&*check.topic, "d");
+    fn a_member_asks_at_the_source_address_that_it_has_seen_itself() {
+        let check = check_of(&["orders/billing"]).unwrap();
         assert_eq!(check.nsqd.remote_address, "10.0.0.1:5000");
-        for (channels, lacks_one) in [("xy", false), ("x", true), ("y", true), ("", true)] {
-            let found = check.lacks_channel(|channel| channels.contains(channel));
-            assert_eq!(found, lacks_one, "{channels}");
-        }
     }
 
     #[test]

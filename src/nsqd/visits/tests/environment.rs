@@ -19,6 +19,7 @@ use crate::nsqd::client::channels::TopicRequests;
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
+use crate::nsqd::visits::emptied::LoadedRegistry;
 use crate::nsqd::visits::environment::Environment;
 use crate::nsqd::visits::repair::slow_pauses::PAUSE_TIMEOUT;
 use crate::nsqd::visits::scheduler::{PauseNote, Target};
@@ -30,6 +31,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(4_950);
 pub(super) struct SimulatedEnvironment {
     pub(super) world: World,
     pub(super) member: usize,
+}
+
+impl LoadedRegistry for SimulatedEnvironment {
+    fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
+        self.read_registry(query).unwrap()
+    }
+
+    fn member_and_time(&self) -> (MemberId, UnixMillis) {
+        Environment::member_and_time(self).unwrap()
+    }
 }
 
 impl Environment for SimulatedEnvironment {
@@ -103,6 +114,12 @@ impl Environment for SimulatedEnvironment {
         self.world.wake();
     }
 
+    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
+        self.world.wake();
+        let member = &mut self.world.state().cluster.nodes[self.member].member;
+        member.owner.unlist_emptied(id, connected_at, now);
+    }
+
     fn set_adopts(&self, adopts: bool) {
         let member = &mut self.world.state().cluster.nodes[self.member].member;
         member.owner.set_adopts(adopts);
@@ -153,6 +170,14 @@ impl Environment for SimulatedEnvironment {
         Ok(client)
     }
 
+    async fn connect_beside(
+        &self,
+        target: &Target,
+        _: Option<&ProducerId>,
+    ) -> Result<SimulatedClient, NsqdError> {
+        self.connect(target).await
+    }
+
     fn ip_of(&self, _: &SimulatedClient) -> IpAddr {
         IpAddr::from([10, 0, 1, 1])
     }
@@ -174,27 +199,28 @@ impl Environment for SimulatedEnvironment {
         client.request("uptime".into(), uptime).await
     }
 
-    async fn topic_stats(
+    async fn stats(
         &self,
         client: &SimulatedClient,
-        name: &str,
+        only_topic: Option<&str>,
     ) -> Result<NsqdStats, NsqdError> {
         let mut deletion_ends_at = Instant::now();
         let stats = |nsqd: &mut Nsqd| {
-            let mut topic = nsqd.topics.get(name).cloned();
+            let mut topics = nsqd.topics.clone();
+            topics.retain(|name, _| only_topic.is_none_or(|only| only == name));
             // nsqd collects its channels first, and then waits for the one that it is deleting.
-            if let (Some(topic), Some((deleting, channel, ends_at))) =
-                (&mut topic, &nsqd.slow_deletion)
-                && deleting == name
+            if let Some((deleting, channel, ends_at)) = &nsqd.slow_deletion
+                && let Some(topic) = topics.get_mut(deleting)
                 && Instant::now() < *ends_at
             {
                 topic.create_channel(channel);
                 deletion_ends_at = *ends_at;
             }
-            let topics = Vec::from_iter(topic.map(|topic| topic.stats(name)));
+            let topics = Vec::from_iter(topics.iter().map(|(name, topic)| topic.stats(name)));
             Ok(serde_json::from_value(json!({ "topics": topics })).unwrap())
         };
-        let response = client.request(format!("stats {name}"), stats).await;
+        let request = format!("stats {}", only_topic.unwrap_or_default());
+        let response = client.request(request, stats).await;
         sleep_until(deletion_ends_at).await;
         response
     }
