@@ -84,6 +84,8 @@ fn member_main(args: Vec<OsString>) -> ExitCode {
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
+            #[cfg(feature = "profiles")]
+            runtime::start_allocator_thread();
             let result = block_on(workers, run_member(*config, log));
             if let Err(error) = &result
                 && needs_restart(error)

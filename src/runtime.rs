@@ -12,8 +12,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 ///
 /// One allocation per 512 KiB is sampled with its stack, as in Go's runtime; this cannot be enabled later. Unused memory
 /// returns to the system after one second instead of ten. With the default of four arenas per core, a member is a third
-/// larger and keeps growing slowly, because each arena keeps its own free space. A thread trims its cache of
-/// free blocks after each MiB that it allocates or frees, instead of each 64 KiB, so that lookups refill it less often.
+/// larger and keeps growing slowly, because each arena keeps its own free space.
 #[cfg(feature = "profiles")]
 #[expect(
     unsafe_code,
@@ -22,8 +21,21 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 // SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to define. A reference to a byte array
 // has the same layout, and this array ends with a zero.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 104] =
-    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1,tcache_gc_incr_bytes:1048576\0";
+static ALLOCATOR_OPTIONS: &[u8; 75] =
+    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
+
+/// Starts the thread with which jemalloc returns unused memory. Without it, that happens only during allocations, so a quiet
+/// member would count freed memory for minutes, and stay read-only. As an option, it would also burden each command.
+#[cfg(feature = "profiles")]
+pub(crate) fn start_allocator_thread() {
+    use tikv_jemalloc_ctl::{background_thread, max_background_threads};
+    // jemalloc has no such thread on macOS or with musl.
+    if let Err(error) =
+        max_background_threads::write(1).and_then(|()| background_thread::write(true))
+    {
+        tracing::debug!(%error, "the allocator returns unused memory only during allocations");
+    }
+}
 
 /// A busy worker asks the kernel for ready sockets after this many tasks. It is tokio's default.
 const EVENT_INTERVAL: u32 = 61;

@@ -25,11 +25,12 @@ use crate::net::fair_share::MAX_EXCUSED_CLOSING;
 const MAX_MEMBER_WORKERS: usize = 8;
 const _: () = assert!(MAX_MEMBER_WORKERS <= MAX_EXCUSED_CLOSING);
 
-/// Besides its workers, a member has threads for Raft, its logs and its tables, and for calls that block on a slow disk.
-const OTHER_MEMBER_THREADS: usize = 22;
+/// Besides its workers, a member has threads for Raft, its logs, its tables and the allocator, and for calls that block on a
+/// slow disk.
+const OTHER_MEMBER_THREADS: usize = 23;
 
-/// With a tight limit, a member makes do with two workers.
-const MIN_MEMBER_THREADS: usize = OTHER_MEMBER_THREADS + 2;
+/// With a tight limit, a member makes do with one worker.
+const MIN_MEMBER_THREADS: usize = OTHER_MEMBER_THREADS + 1;
 
 /// A command mostly waits for responses.
 const COMMAND_WORKERS: usize = 1;
