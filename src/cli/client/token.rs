@@ -10,7 +10,7 @@ use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hyper::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
@@ -18,7 +18,7 @@ use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri};
 use parking_lot::Mutex;
 use raftlookupd_raft::storage::own_files::{LOCAL_TOKEN_FILE, LOCK_FILE};
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{Access, Mode, OFlags, openat};
 use rustix::io::Errno;
 
 use crate::auth::local_token::TOKEN_FILE_HEADER;
@@ -122,7 +122,12 @@ impl Authorization for Option<Token> {
                 "it asks for the token in {shown}, which was not sent, because no member runs on that data path: check \
                  which program listens at this address"
             )),
-            Err(error) => {
+            Err((failed, error)) if failed != path => Err(format!(
+                "the member's token in {shown} was not sent, because {} cannot be opened to see whether a member runs \
+                 there: {error}; run the command with sudo, or pass the token with --token-file",
+                escape(&failed.to_string_lossy())
+            )),
+            Err((_, error)) => {
                 let is_token_refused = self.header_for(method, url).is_some();
                 Err(explain_unreadable_token(&shown, &error, is_token_refused))
             }
@@ -159,17 +164,27 @@ fn needs_cluster_scope(method: &Method, url: &Uri) -> bool {
 }
 
 /// Reads the token in a data path; `None` unless the data path is locked. While a member is stopped, another program can
-/// listen on its port.
-fn read_if_member_runs(data_path: &Path) -> io::Result<Option<String>> {
+/// listen on its port. An error comes with the path that has failed.
+fn read_if_member_runs(data_path: &Path) -> Result<Option<String>, (PathBuf, io::Error)> {
     // That program chooses the path. It could redirect a link between two opens, so both files are opened relative to one
     // directory. A link in their place could lead to any other file, and a pipe could block.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let dir = rustix::fs::open(data_path, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let token_failed = |error| (data_path.join(LOCAL_TOKEN_FILE), error);
+    let dir =
+        rustix::fs::open(data_path, flags | OFlags::DIRECTORY, Mode::empty()).map_err(|error| {
+            // A directory that cannot be listed may still lead to a readable token.
+            match rustix::fs::access(data_path.join(LOCAL_TOKEN_FILE), Access::READ_OK) {
+                Ok(()) => (data_path.into(), error.into()),
+                Err(error) => token_failed(error.into()),
+            }
+        })?;
     let open = |name| openat(&dir, name, flags | OFlags::NOFOLLOW, Mode::empty()).map(File::from);
-    let token = io::read_to_string(open(LOCAL_TOKEN_FILE)?.take(MAX_TOKEN_BYTES))?;
+    let file = open(LOCAL_TOKEN_FILE).map_err(|error| token_failed(error.into()))?;
+    let token = io::read_to_string(file.take(MAX_TOKEN_BYTES)).map_err(token_failed)?;
     let is_locked = match open(LOCK_FILE) {
+        Ok(lock) => matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)),
         Err(Errno::NOENT) => false,
-        lock => matches!(lock?.try_lock_shared(), Err(TryLockError::WouldBlock)),
+        Err(error) => return Err((data_path.join(LOCK_FILE), error.into())),
     };
     Ok(is_locked.then_some(token))
 }
@@ -327,6 +342,21 @@ mod tests {
             header_at("http://a:1/cluster/status", "local.token"),
             Ok(None)
         );
+    }
+
+    #[test]
+    fn a_lock_that_cannot_be_opened_is_named_instead_of_the_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(LOCAL_TOKEN_FILE);
+        std::fs::write(&file, "rlk_1\n").unwrap();
+        // Unlike a permission, this also stops root.
+        std::os::unix::fs::symlink(LOCAL_TOKEN_FILE, dir.path().join(LOCK_FILE)).unwrap();
+        let error = header_for_file(None, BACKUP_URL, &file).unwrap_err();
+        assert!(
+            error.contains("LOCK cannot be opened") && error.contains("--token-file"),
+            "{error}"
+        );
+        assert!(!error.contains("cannot be read"), "{error}");
     }
 
     #[test]
