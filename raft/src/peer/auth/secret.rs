@@ -38,6 +38,12 @@ impl ClusterSecret {
                 index + 1
             ));
         }
+        if let Some(index) = lines.clone().position(|line| line.contains('\r')) {
+            return Err(format!(
+                "line {} has a carriage return inside, and each line is a whole secret: end the lines with line feeds",
+                index + 1
+            ));
+        }
         let is_short = |line: &str| (1..MIN_SECRET_LEN).contains(&line.len());
         if let Some(index) = lines.clone().position(is_short) {
             return Err(format!(

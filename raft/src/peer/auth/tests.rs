@@ -250,6 +250,10 @@ fn an_invalid_secret_file_is_refused_without_quoting_it() {
         (format!("{OLD_SECRET}\nhunter2"), too_short(2)),
         (format!("{OLD_SECRET}\n\nhunter2"), too_short(3)),
         ([OLD_SECRET; 3].join("\n"), "it has 3 lines".into()),
+        (
+            [OLD_SECRET; 2].join("\r"),
+            "line 1 has a carriage return".into(),
+        ),
         (format!("# {comment}\n{OLD_SECRET}"), comment_at(1)),
         (format!("{OLD_SECRET}\n\n  #{comment}"), comment_at(3)),
         (format!("# short\n{OLD_SECRET}"), comment_at(1)),
