@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftlookupd_storage::event::Event;
 use raftlookupd_storage::registry::db::{RegistrationDb, ReleasedCursor};
+use raftlookupd_storage::registry::values::ProducerNumber;
 use tokio::time::{sleep, timeout};
 
 use super::SCAN_PAGE_ROWS;
@@ -44,13 +45,8 @@ impl ExpiryTask {
     async fn expire_producers(&self) {
         let mut cursor = None;
         loop {
-            let (found, next_cursor) = self
-                .state
-                .read(|db| db.expirable_producers(cursor, SCAN_PAGE_ROWS));
-            let events = found
-                .into_iter()
-                .map(|(producer, ended)| Event::Expire { producer, ended });
-            let Some(producers) = self.propose(events.collect()).await else {
+            let (events, next_cursor) = self.state.read(|db| producer_expiries(db, cursor));
+            let Some(producers) = self.propose(events).await else {
                 return;
             };
             if producers > 0 {
@@ -71,19 +67,8 @@ impl ExpiryTask {
     async fn expire_names(&self) {
         let mut cursor: Option<ReleasedCursor> = None;
         loop {
-            let (found, next_cursor) = self
-                .state
-                .read(|db| db.expirable_names(cursor.as_ref(), SCAN_PAGE_ROWS));
-            let events = found.into_iter().map(|found| {
-                let (topic, channel) = found.name;
-                Event::ExpireName {
-                    producer: found.producer,
-                    topic: topic.to_string(),
-                    channel: channel.as_deref().map(String::from),
-                    released: found.released,
-                }
-            });
-            if self.propose(events.collect()).await.is_none() || next_cursor.is_none() {
+            let (events, next_cursor) = self.state.read(|db| name_expiries(db, cursor.as_ref()));
+            if self.propose(events).await.is_none() || next_cursor.is_none() {
                 return;
             }
             cursor = next_cursor;
@@ -102,4 +87,32 @@ impl ExpiryTask {
         }
         Some(events.len())
     }
+}
+
+/// The events for the next page of producers, and the next cursor if there are more.
+pub fn producer_expiries(
+    db: &RegistrationDb,
+    cursor: Option<ProducerNumber>,
+) -> (Vec<Event>, Option<ProducerNumber>) {
+    let (found, next_cursor) = db.expirable_producers(cursor, SCAN_PAGE_ROWS);
+    let expire = |(producer, ended)| Event::Expire { producer, ended };
+    (found.into_iter().map(expire).collect(), next_cursor)
+}
+
+/// The events for the next page of released names, and the next cursor if there are more.
+pub fn name_expiries(
+    db: &RegistrationDb,
+    cursor: Option<&ReleasedCursor>,
+) -> (Vec<Event>, Option<ReleasedCursor>) {
+    let (found, next_cursor) = db.expirable_names(cursor, SCAN_PAGE_ROWS);
+    let events = found.into_iter().map(|found| {
+        let (topic, channel) = found.name;
+        Event::ExpireName {
+            producer: found.producer,
+            topic: topic.to_string(),
+            channel: channel.as_deref().map(String::from),
+            released: found.released,
+        }
+    });
+    (events.collect(), next_cursor)
 }

@@ -7,11 +7,33 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use raftlookupd_storage::event::{Event, MemberBatch};
+use raftlookupd_storage::registry::db::RegistrationDb;
 
 use super::requests::withdraw;
 
 /// A topic, or one of its channels.
 type Name<'a> = (&'a str, Option<&'a str>);
+
+/// What a member knows when it is about to append an entry.
+#[derive(Debug)]
+pub struct LeaderState<'a> {
+    /// The index of the last entry in its log; `None` unless it leads.
+    pub last_index: Option<u64>,
+    /// An index up to which `db` has the entries.
+    pub applied_index: u64,
+    /// Its registry.
+    pub db: &'a RegistrationDb,
+}
+
+impl LeaderState<'_> {
+    /// Whether a name is known to be idle after all entries of the log.
+    pub fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
+        // A new leader may not have applied its predecessor's entries.
+        self.last_index
+            .is_some_and(|index| index <= self.applied_index)
+            && self.db.is_idle(topic, channel)
+    }
+}
 
 /// Withdraws the members' own deletions of names that are not idle, or that these batches use. `is_idle` must consider all
 /// earlier entries of the log, and return `false` if it cannot.
@@ -88,6 +110,7 @@ impl<'a> KeptNames<'a> {
 
 #[cfg(test)]
 mod tests {
+    use raftlookupd_storage::event::Proposal;
     use raftlookupd_storage::registry::values::Requester;
 
     use super::*;
@@ -145,6 +168,43 @@ mod tests {
         ] {
             let found = is_withdrawn(Requester::member(None), deletion, other, is_idle);
             assert_eq!(found, expected, "{deletion} beside {other}");
+        }
+    }
+
+    #[test]
+    fn only_a_leader_that_has_applied_its_whole_log_calls_a_name_idle() {
+        let mut db = RegistrationDb::new();
+        let events = ["create idle", "create pinned", "pin pinned"]
+            .map(event)
+            .into();
+        let batches = vec![MemberBatch {
+            member: 1,
+            incarnation: 1,
+            sequence: 1,
+            at: 0,
+            events,
+        }];
+        db.apply(&Proposal {
+            batches,
+            leader_events: Vec::new(),
+        })
+        .unwrap();
+        for (last_index, topic, expected) in [
+            (Some(7), "idle", true),
+            (Some(7), "pinned", false),
+            (Some(8), "idle", false),
+            (None, "idle", false),
+        ] {
+            let leader = LeaderState {
+                last_index,
+                applied_index: 7,
+                db: &db,
+            };
+            assert_eq!(
+                leader.is_idle(topic, None),
+                expected,
+                "{last_index:?} {topic}"
+            );
         }
     }
 

@@ -22,7 +22,7 @@ use crate::read::barrier::ReadIndexClient;
 use crate::read::clock::ClusterClock;
 use crate::tasks::Tasks;
 use crate::types::Raft;
-use crate::write::member_deletions::withdraw_overtaken_deletions;
+use crate::write::member_deletions::{LeaderState, withdraw_overtaken_deletions};
 use crate::write::requests::withdraw_expired;
 
 /// Without a quorum, openraft may never respond. Giving up is safe, because members retry their batches and the
@@ -304,14 +304,21 @@ impl EntryWriter for RaftEntryWriter {
     }
 
     fn is_idle(&self, topic: &str, channel: Option<&str>) -> bool {
-        let last_own_index = {
+        let last_index = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             metrics.last_log_index.filter(|_| metrics.state.is_leader())
         };
-        // A new leader may not have applied its predecessor's entries.
-        last_own_index.is_some_and(|index| index <= self.state.applied_index())
-            && self.state.read(|db| db.is_idle(topic, channel))
+        // Before the registry, which can then only be newer.
+        let applied_index = self.state.applied_index();
+        self.state.read(|db| {
+            LeaderState {
+                last_index,
+                applied_index,
+                db,
+            }
+            .is_idle(topic, channel)
+        })
     }
 
     async fn confirm_leadership(&self) -> bool {

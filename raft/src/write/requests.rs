@@ -208,7 +208,7 @@ fn estimated_size(event: &Event) -> usize {
 
 /// Takes the place of a withdrawn event. Only the leader may propose this event, so every version refuses it in a
 /// member's batch.
-pub(super) const WITHDRAWN_EVENT: Event = Event::Sweep;
+pub const WITHDRAWN_EVENT: Event = Event::Sweep;
 
 /// The refusal of [`WITHDRAWN_EVENT`]. The registry must never refuse a real request in this way, or its client would
 /// be told that there is no quorum. A test checks that.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftlookupd_raft::withdraw_overtaken_deletions;
+use raftlookupd_raft::{LeaderState, withdraw_overtaken_deletions};
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::RegistrationDb;
 use raftlookupd_storage::registry::values::{MemberId, Requester};
@@ -67,9 +67,13 @@ impl Log {
     /// The entry as a leader would append it now.
     pub fn as_proposed(&self, mut entry: Arc<Proposal>) -> Arc<Proposal> {
         let batches = &mut Arc::make_mut(&mut entry).batches;
-        withdraw_overtaken_deletions(batches, |topic, channel| {
-            self.registry.is_idle(topic, channel)
-        });
+        let applied_index = self.len() as u64;
+        let leader = LeaderState {
+            last_index: Some(applied_index),
+            applied_index,
+            db: &self.registry,
+        };
+        withdraw_overtaken_deletions(batches, |topic, channel| leader.is_idle(topic, channel));
         entry
     }
 
@@ -85,10 +89,7 @@ impl Log {
 
 /// Whether a batch would be applied, rather than recognized as a duplicate.
 pub fn is_new(db: &RegistrationDb, batch: &MemberBatch) -> bool {
-    db.member(batch.member).is_none_or(|known| {
-        let last = (known.incarnation, known.sequence);
-        !known.removed && (batch.incarnation, batch.sequence) > last
-    })
+    db.duplicate_result(batch).is_none()
 }
 
 /// The events of a change that an HTTP client has requested.

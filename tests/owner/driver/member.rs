@@ -5,6 +5,7 @@ use raftlookupd::nsqd::owner::{
     EMPTY_REGISTRY, Effect, Now, Owner, OwnerSettings, PendingRegistrations, PendingScan,
     PendingScope, Register, SessionId,
 };
+use raftlookupd_raft::WITHDRAWN_EVENT;
 use raftlookupd_raft::owner::BatchBudget;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
@@ -196,7 +197,7 @@ impl Member {
             .iter_mut()
             .flat_map(|it| &mut it.batch.events[it.request_count..]);
         for event in events.filter(|event| self.owner.is_obsolete(now, event)) {
-            *event = Event::Sweep;
+            *event = WITHDRAWN_EVENT;
         }
     }
 
