@@ -2,7 +2,7 @@
 //!
 //! | module | clients | property |
 //! |---|---|---|
-//! | [`creates`] | each creates a topic of its own, and some give up early | writes and reads are linearizable, and a write that was given up is not proposed again |
+//! | [`creates`] | each creates a topic of its own, and some give up early | writes and reads are linearizable, a write that was given up is not proposed again, and no member deletes a declared topic |
 //! | [`cycles`] | create, delete and create one topic, at different members | a write is applied once, however often its batch is sent |
 
 mod creates;
@@ -24,6 +24,9 @@ use cycles::Cycles;
 
 /// The clients of cycles outwait most faults, so that their members keep sending the batch.
 const CYCLE_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// One in this many writes creates its topic by declaring it.
+const DECLARATION_INTERVAL: usize = 4;
 
 /// A position in the order in which requests begin and end.
 type Moment = u64;
@@ -63,7 +66,17 @@ impl Clients {
     pub async fn write(self, node: NodeHandle, timeout: Duration) -> bool {
         let index = self.record(|history, moment| history.creates.begin(moment, now()));
         let (topic, before) = (creates::topic(index), node.status());
-        let outcome = write(&node, Event::CreateTopic { topic }, timeout).await;
+        let event = if index.is_multiple_of(DECLARATION_INTERVAL) {
+            Event::Declare {
+                set: "clients".into(),
+                topic,
+                channel: None,
+                declared: true,
+            }
+        } else {
+            Event::CreateTopic { topic }
+        };
+        let outcome = write(&node, event, timeout).await;
         self.record(|history, moment| match outcome {
             Outcome::Acknowledged => {
                 history.creates.acknowledge(index, moment);
@@ -84,6 +97,17 @@ impl Clients {
             }
         });
         outcome == Outcome::Acknowledged
+    }
+
+    /// Deletes the last declared topic, as a member does whose registry lacks the declaration. That must have no effect,
+    /// whether it precedes the declaration or follows it.
+    pub async fn delete_as_member(self, node: NodeHandle, timeout: Duration) {
+        let last = self.0.lock().creates.len().saturating_sub(1);
+        let topic = creates::topic(last - last % DECLARATION_INTERVAL);
+        let client = Some(Requester::member(None));
+        let _ = node
+            .write(Event::DeleteTopic { topic }, client, timeout)
+            .await;
     }
 
     /// Deletes a channel that has never existed, which the registry refuses however often the batch is sent.

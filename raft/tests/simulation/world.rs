@@ -28,6 +28,9 @@ use super::tls::SimulatedTls;
 /// The time that a member allows for a REGISTER.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The time that a member allows for the barrier of a lookup. It outlasts the barrier's own wait for entries to be applied.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
+
 /// The wall clock at the start of a simulation.
 pub const EPOCH: u64 = 1_700_000_000_000;
 
@@ -431,7 +434,12 @@ impl World {
         if now() >= self.next_write_at {
             self.next_write_at = now() + between(1..=500);
             self.write(self.any_voter(), CLIENT_TIMEOUT);
-            self.read(self.any_member(), CLIENT_TIMEOUT);
+            self.read(self.any_member(), LOOKUP_TIMEOUT);
+            if one_in(8) {
+                self.request(self.any_voter(), |node| {
+                    self.clients.clone().delete_as_member(node, CLIENT_TIMEOUT)
+                });
+            }
             // Only a member that is read all the time has a lease during the write.
             if self.settings.read_lease && one_in(4) && now() >= self.read_burst.1 {
                 self.read_burst = (
@@ -445,10 +453,10 @@ impl World {
         }
         let (reader, until) = self.read_burst;
         if now() < until && now().is_multiple_of(self.settings.lease_duration / LEASE_DURATION) {
-            self.read(reader, CLIENT_TIMEOUT);
+            self.read(reader, LOOKUP_TIMEOUT);
         }
         if self.clients.take_new_ack() {
-            self.read(self.any_member(), CLIENT_TIMEOUT);
+            self.read(self.any_member(), LOOKUP_TIMEOUT);
         }
     }
 

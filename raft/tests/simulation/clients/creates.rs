@@ -55,6 +55,10 @@ struct Write {
 }
 
 impl Creates {
+    pub fn len(&self) -> usize {
+        self.writes.len()
+    }
+
     /// Returns the index of the new write.
     pub fn begin(&mut self, began: Moment, began_at: Time) -> usize {
         self.writes.push(Write {
