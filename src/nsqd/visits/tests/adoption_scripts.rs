@@ -373,3 +373,15 @@ async fn a_member_that_may_be_a_copy_adopts_nothing() {
         ("listed", 0)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_returns_during_an_attempt_ends_it() {
+    let world = strand_nsqd().await;
+    world.state().nsqds[NSQD].fault = Fault::IsSlow;
+    world.state().nsqds[NSQD].requests.clear();
+    world.run_for(50_000).await;
+    assert_eq!(world.state().nsqds[NSQD].requests, ["info"]);
+    world.restart_member(0, Duration::ZERO).await;
+    world.run_for(30_000).await;
+    assert_eq!(count_requests(&world, NSQD, "put lookupds"), 0);
+}

@@ -151,13 +151,15 @@ impl Watched {
             "moves",
             "stops",
             "is reset",
-            "is slow",
+            "connects late",
+            "responds slowly",
         ]);
         println!("nsqd {index} {action}");
         match action {
             "is reset" if world.state().nsqds[index].is_stopped => {}
             "is reset" => world.state().nsqds[index].set_lookupds(&self.lookupds),
-            "is slow" => {
+            "responds slowly" => world.state().nsqds[index].fault = Fault::IsSlow,
+            "connects late" => {
                 world.state().nsqds[index].list_delay =
                     Duration::from_millis(random.between(4_000, 12_000));
                 self.missed_offers += 1;
@@ -169,7 +171,7 @@ impl Watched {
                 let mut state = world.state();
                 let is_listed = (0..MEMBERS).any(|member| state.is_listed(member, index, "orders"));
                 let nsqd = &mut state.nsqds[index];
-                nsqd.list_delay = Duration::ZERO;
+                (nsqd.list_delay, nsqd.fault) = (Duration::ZERO, Fault::None);
                 nsqd.version += u32::from(action == "is upgraded");
                 nsqd.moves += u8::from(action == "moves");
                 self.has_moved |= action == "moves";
@@ -218,7 +220,8 @@ impl Watched {
         let is_known = |(member, report): &(usize, Stranded)| {
             names(report, index) || state.is_listed(*member, index, "orders")
         };
-        if reports.iter().all(is_known) {
+        let is_slow = nsqd.fault == Fault::IsSlow;
+        if reports.iter().all(is_known) || has_member && is_slow {
             *known_at = Instant::now();
         }
         assert!(
@@ -229,7 +232,8 @@ impl Watched {
         if has_member || !self.is_adoptable(&state) {
             self.waits_since = Instant::now();
         }
-        let timeout = ADOPTION_TIMEOUT + FIRST_BACKOFF * ((1 << self.missed_offers) - 1);
+        let timeout = ADOPTION_TIMEOUT * (1 + u32::from(is_slow))
+            + FIRST_BACKOFF * ((1 << self.missed_offers) - 1);
         assert!(
             self.waits_since.elapsed() < timeout,
             "nsqd {index} is not adopted: {:?}",

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftlookupd_raft::MemberStatus;
 use raftlookupd_raft::storage::registry::close::Close;
 use raftlookupd_raft::storage::registry::db::{RegistrationDb, SharedRegistrationKey};
@@ -156,6 +157,7 @@ impl Environment for SimulatedEnvironment {
             environment: self.clone(),
             nsqd,
             restarts: self.world.state().nsqds[nsqd].restarts,
+            read_list: Mutex::default(),
         };
         let verify = |nsqd: &mut Nsqd| {
             if target.nsqd.remote_address != nsqd.source_address() {
@@ -230,6 +232,8 @@ pub(super) struct SimulatedClient {
     environment: SimulatedEnvironment,
     nsqd: usize,
     restarts: u32,
+    /// The list of lookupds that it has read last.
+    read_list: Mutex<Vec<String>>,
 }
 
 impl SimulatedClient {
@@ -284,30 +288,26 @@ fn no_response() -> NsqdError {
 
 impl LookupdRequests for SimulatedClient {
     async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
-        self.request("get lookupds".into(), |nsqd| Ok(nsqd.lookupds.clone()))
-            .await
+        let get = |nsqd: &mut Nsqd| Ok(nsqd.lookupds.clone());
+        let list = self.request("get lookupds".into(), get).await?;
+        self.read_list.lock().clone_from(&list);
+        Ok(list)
     }
 
     async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
         let SimulatedEnvironment { world, member } = &self.environment;
         let present = world.state().present_members(self.nsqd);
         let set = |nsqd: &mut Nsqd| {
-            for removed in nsqd
-                .lookupds
-                .iter()
-                .filter(|address| !list.contains(address))
-            {
-                let adder = nsqd.added_lookupds.remove(removed);
-                assert_eq!(
-                    adder,
-                    Some(*member),
+            // nsqd cannot change its list conditionally, so a member answers only for its changes to what it has read.
+            let read = self.read_list.lock();
+            for removed in read.iter().filter(|address| !list.contains(address)) {
+                let adder = nsqd.added_lookupds.get(removed);
+                assert!(
+                    adder == Some(member) || *read != nsqd.lookupds,
                     "member {member} has removed {removed}"
                 );
             }
-            for added in list
-                .iter()
-                .filter(|address| !nsqd.lookupds.contains(address))
-            {
+            for added in list.iter().filter(|address| !read.contains(address)) {
                 assert_eq!(
                     member_at(added),
                     Some(*member),

@@ -15,8 +15,8 @@ use super::world::{State, World};
 const CHANNEL: &str = "audit";
 const OTHER_CHANNEL: &str = "archive";
 
-/// Two intervals between PINGs, the check for a drain, and the commit.
-const DELETION_TIMEOUT_MS: u64 = 45_000;
+/// Two intervals between PINGs, the check for a drain, two slow visits, and the commit.
+const DELETION_TIMEOUT_MS: u64 = 65_000;
 
 /// Why an nsqd unregisters the channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +105,11 @@ fn a_channel_goes_if_and_only_if_it_was_confirmed() {
             let member = 1 + random.index(MEMBERS - 1);
             world.restart_member(member, Duration::from_secs(600)).await;
         }
-        unregister_channel(&world, nsqd, cause);
+        // The statistics then take ten seconds, with the connection.
+        if random.percent_chance(30) {
+            world.state().nsqds[nsqd].fault = Fault::IsSlow;
+        }
+        unregister_channel(&world, nsqd, cause, &mut random);
         let mut request = cause.racing_request();
         for _ in 0..DELETION_TIMEOUT_MS / 100 {
             world.run_for(100).await;
@@ -138,9 +142,22 @@ async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
     nsqd
 }
 
-fn unregister_channel(world: &World, nsqd: usize, cause: Cause) {
+fn unregister_channel(world: &World, nsqd: usize, cause: Cause, random: &mut Random) {
     let (nsqd, topic) = (&mut world.state().nsqds[nsqd], cause.topic());
     nsqd.is_draining = cause == Cause::Drain;
+    // Consumers may have taken the other channel's backlog, without having finished it.
+    let other = nsqd
+        .topics
+        .get_mut(&topic)
+        .unwrap()
+        .channels
+        .get_mut(OTHER_CHANNEL)
+        .unwrap();
+    match random.index(3) {
+        0 => other.in_flight = std::mem::take(&mut other.depth),
+        1 => other.deferred = std::mem::take(&mut other.depth),
+        _ => {}
+    }
     if cause == Cause::DeletionBehindFirewall {
         nsqd.fault = Fault::Hangs;
     }

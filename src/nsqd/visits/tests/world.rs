@@ -417,9 +417,14 @@ impl State {
         self.cluster.lists(member, &producer_id(nsqd), topic)
     }
 
-    /// The members that have had an nsqd and been present for two seconds. Whatever is newer is too late to stop a request.
+    /// The members that have had an nsqd and been present for two seconds, and for a slow response. Whatever is newer is
+    /// too late to stop a request.
     pub(super) fn present_members(&self, nsqd: usize) -> Vec<usize> {
-        let settled = Duration::from_secs(2);
+        let settled = Duration::from_secs(if self.nsqds[nsqd].fault == Fault::IsSlow {
+            7
+        } else {
+            2
+        });
         let has_had_nsqd = |member: &usize| {
             let node = &self.cluster.nodes[*member];
             let recorded = self
