@@ -500,6 +500,28 @@ mod tests {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn each_connection_has_a_deadline_of_its_own() {
+        let connect = || {
+            let (client, server) = tokio::io::duplex(1024);
+            let service = service_fn(|_: Request<Incoming>| async {
+                Ok::<_, Infallible>(axum::http::Response::new(String::new()))
+            });
+            let served = http1_builder().serve_connection(TokioIo::new(server), service);
+            (client, tokio::spawn(served))
+        };
+        let ((_early, early), (mut busy, _)) = (connect(), connect());
+        let step = HEADER_READ_TIMEOUT * 2 / 5;
+        tokio::time::sleep(step).await;
+        let (_late, late) = connect();
+        for expected in [(false, false), (true, false), (true, true)] {
+            busy.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+            assert!(busy.read(&mut [0; 1024]).await.unwrap() > 0);
+            tokio::time::sleep(step).await;
+            assert_eq!((early.is_finished(), late.is_finished()), expected);
+        }
+    }
+
     #[test]
     fn the_connection_header_is_a_list() {
         for (version, headers, closes) in [
