@@ -39,11 +39,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - name: Sessions
-        run: SIM_SEEDS=50000 cargo test --profile checked --locked --test owner simulation
-      - name: Repairs of channels
-        if: ${{ !cancelled() }}
-        run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd --lib -- visits::tests::{histories,processes}
+      - name: Sessions and visits
+        run: tests/scripts/simulations 5000 --profile checked
       - name: Members
         if: ${{ !cancelled() }}
         run: SIM_SEEDS=5000 cargo test --profile checked --locked --package raftlookupd-raft --test simulation random_histories

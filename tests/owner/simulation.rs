@@ -143,7 +143,7 @@ fn the_registry_matches_the_open_sessions() {
 
 #[test]
 fn no_deletion_overtakes_a_register_that_was_answered_on_receipt_sampled() {
-    for seed in 0..sample::count(5, 20) {
+    for seed in seeds::from_environment(sample::count(5, 20)) {
         let conditions = Conditions {
             nsqd_ack: NsqdAck::Receipt,
             ..Conditions::from_seed(seed)
@@ -158,7 +158,7 @@ fn no_deletion_overtakes_a_register_that_was_answered_on_receipt_sampled() {
 
 #[test]
 fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
-    for seed in 0..sample::count(5, 40) {
+    for seed in seeds::from_environment(sample::count(5, 40)) {
         let conditions = Conditions {
             has_duplicate_addresses: false,
             has_slow_links: false,
@@ -174,7 +174,7 @@ fn a_channel_that_was_deleted_on_all_nsqds_goes_sampled() {
 
 #[test]
 fn a_use_outlasts_the_deletion_that_it_races_sampled() {
-    for seed in 0..sample::count(5, 40) {
+    for seed in seeds::from_environment(sample::count(5, 40)) {
         let actions = generate_raced_member_deletions(seed);
         if let Some(Violation { kind, text }) = failure_of(Conditions::from_seed(seed), &actions) {
             panic!("seed {seed}: {kind}: {text}");
