@@ -8,9 +8,11 @@
 //!
 //! - `rules` decides whether a REGISTER is withheld, and which channels a topic gets. The owner holds what is withheld.
 //! - `registry` finds the channels of a topic, and the gaps.
-//! - `topic` repairs one topic during a visit, and `slow_pauses` limits how many visits wait for a busy nsqd.
+//! - `slow_pauses` limits how many visits wait for a busy nsqd.
 //! - `pause_file` stores which topics this member has paused.
 //! - `warnings` tells operators at which members repairs are off or fail. PURE.
+//!
+//! The requests that apply these rules are part of a visit, in `visit/repair`.
 //!
 //! # Invariants
 //! - A member notes a pause before it requests it, and unpauses only topics that it has noted, or during whose repair
@@ -21,10 +23,9 @@
 //!   once, and the repair follows when the nsqd reconnects.
 
 pub(crate) mod pause_file;
-mod registry;
+pub(super) mod registry;
 pub(super) mod rules;
 pub(super) mod slow_pauses;
-pub(super) mod topic;
 pub(crate) mod warnings;
 
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Visits one nsqd, and does what is due for its topics, one at a time.
 
+mod repair;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,10 +10,10 @@ use tokio::time::Instant;
 use super::Visits;
 use super::environment::Environment;
 use super::member_deletions::{DRAIN_CHECK_DELAY, Finding};
-use super::repair::topic::Confirmation;
 use super::scheduler::{Visit, VisitResult};
 use crate::metrics::RepairResult;
 use crate::nsqd::client::NsqdError;
+use repair::Confirmation;
 
 /// After this time, an nsqd with many topics goes to the back of the queue.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,12 +55,12 @@ pub(super) async fn run<E: Environment>(visits: Arc<Visits<E>>, visit: Visit) {
     }
 }
 
-pub(super) struct Visitor<'a, E: Environment> {
-    pub(super) visits: &'a Visits<E>,
-    pub(super) visit: &'a Visit,
+struct Visitor<'a, E: Environment> {
+    visits: &'a Visits<E>,
+    visit: &'a Visit,
     /// With the time at which it connected, which it does only when a topic needs that.
     client: Option<(Arc<E::Client>, Instant)>,
-    pub(super) registry: Confirmation<'a, E>,
+    registry: Confirmation<'a, E>,
 }
 
 impl<E: Environment> Visitor<'_, E> {
@@ -105,7 +107,7 @@ impl<E: Environment> Visitor<'_, E> {
         Ok(())
     }
 
-    pub(super) async fn connect(&mut self) -> Result<Arc<E::Client>, NsqdError> {
+    async fn connect(&mut self) -> Result<Arc<E::Client>, NsqdError> {
         if let Some((client, _)) = &self.client {
             return Ok(client.clone());
         }

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::registry::{
-    NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
-    is_listed,
-};
-use super::rules::{
-    RegistryChannels, TopicHistory, UnfinishedPause, find_unfinished_pause, plan_channels,
-};
-use super::slow_pauses::LimitedClient;
+use super::Visitor;
 use crate::metrics::RepairResult;
 use crate::nsqd::client::channels::{ChannelPlan, PauseState, PlanObserver, execute};
 use crate::nsqd::client::stats::TopicStats;
 use crate::nsqd::client::{NsqdError, http_port};
 use crate::nsqd::owner::ListingState;
 use crate::nsqd::visits::environment::Environment;
+use crate::nsqd::visits::repair::registry::{
+    NoChannelList, durable_channels, has_single_undeclared_channel, is_connected, is_gap_channel,
+    is_listed,
+};
+use crate::nsqd::visits::repair::rules::{
+    RegistryChannels, TopicHistory, UnfinishedPause, find_unfinished_pause, plan_channels,
+};
+use crate::nsqd::visits::repair::slow_pauses::LimitedClient;
 use crate::nsqd::visits::scheduler::{PriorListing, Task, TaskResult, Time};
-use crate::nsqd::visits::visit::Visitor;
 
 /// How long a member whose registry may be old leaves a repair to the other members, and tries to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,10 +35,7 @@ const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 const CONFIRMATION_TTL: Duration = Duration::from_millis(250);
 
 impl<E: Environment> Visitor<'_, E> {
-    pub(in crate::nsqd::visits) async fn run_task(
-        &mut self,
-        topic: &Arc<str>,
-    ) -> Result<(), NsqdError> {
+    pub(super) async fn run_task(&mut self, topic: &Arc<str>) -> Result<(), NsqdError> {
         let (visits, key) = (self.visits, self.visit.key);
         let task = || visits.update(|scheduler, now| scheduler.task(now, key, topic));
         if let Some(task) = task().filter(Task::may_have_messages) {
@@ -303,14 +300,14 @@ impl<E: Environment> Visitor<'_, E> {
 }
 
 /// Confirms this member's registry with a quorum.
-pub(in crate::nsqd::visits) struct Confirmation<'a, E> {
+pub(super) struct Confirmation<'a, E> {
     environment: &'a E,
     /// When the last attempt ended, and whether it succeeded.
     last: Option<(Instant, bool)>,
 }
 
 impl<'a, E: Environment> Confirmation<'a, E> {
-    pub(in crate::nsqd::visits) fn new(environment: &'a E) -> Self {
+    pub(super) fn new(environment: &'a E) -> Self {
         Confirmation {
             environment,
             last: None,
