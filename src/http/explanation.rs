@@ -363,7 +363,7 @@ fn reason_clauses(explanation: &ProducerExplanation, context: &ExplainContext) -
     if let Some(members) = members_hidden_by(HiddenReason::LeftAdopter) {
         // The history shows the adopter's releases as if the nsqd had unregistered its topics.
         clauses.push(format!(
-            "has left the member that had it during the outage of {members}"
+            "has left the member that had adopted it from {members}"
         ));
         return clauses;
     }

@@ -62,10 +62,7 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     );
     if let Some(mut browser) = Browser::start() {
         browser.open(&format!("http://127.0.0.1:{}/ui", member.http_port));
-        browser.wait_for_texts(&[
-            "only since late in the outage of another",
-            &plain.tcp_port.to_string(),
-        ]);
+        browser.wait_for_texts(&["after the others had failed", &plain.tcp_port.to_string()]);
     }
     let removal = member.cli("cluster remove c").stderr;
     for nsqd in [&plain, &tls] {
