@@ -38,3 +38,6 @@ each start_member
 ready host1 host2 host3
 has_checked_all() { raftlookupd doctor | grep -F 'checked 3 members' >/dev/null; }
 eventually has_checked_all
+background 'nsqd --lookupd-tcp-address'
+is_connected_to_all() { raftlookupd nsqds | grep -E '(127\.0\.0\.[123](, |$)){3}' >/dev/null; }
+eventually is_connected_to_all
