@@ -4,6 +4,14 @@ start_nsqd
 
 has_stopped() { ! execute "$host" systemctl is-active raftlookupd; }
 
+# Give the nsqds all members first
+if type -P nsqd >/dev/null; then
+  curl -sf -X PUT -d '["host2:4160"]' nsqd1:4151/config/nsqlookupd_tcp_addresses >/dev/null
+  eventually nsqd_is_connected_to lookupd-b
+fi
+run 'raftlookupd nsqds update --yes'
+eventually nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
+
 # Add a member
 on host4 boot
 run '--add lookupd-d=host4'
@@ -31,7 +39,7 @@ on host5 is_secure
 # Update the addresses
 from docs/operations.md run 'admin.env'
 healthy lookupd-{a,b,c}
-run 'raftlookupd nsqds update'
+run 'raftlookupd nsqds update --replace'
 eventually nsqd_is_connected_to 'lookupd-a, \(lookupd-b, lookupd-c\|lookupd-c, lookupd-b\)'
 if type -P nsqd >/dev/null; then
   [ "$(curl -s nsqd1:4151/config/nsqlookupd_tcp_addresses | grep -o 'host[0-9]' | sort | xargs)" = 'host1 host3 host5' ]
