@@ -217,9 +217,9 @@ fn load_identity(
     if identity.name != name && *bootstrap_mode != BootstrapMode::SingleMember {
         return Err(Error::Membership(format!(
             "{} holds the data of member {:?}, but this member is called {name:?}: \
-             start it with --name {}, or with another --data-path",
+             a member cannot be renamed, so keep the original names in both --name and --initial-cluster, \
+             or use another --data-path",
             data_path.display(),
-            identity.name,
             identity.name,
         )));
     }

@@ -8,3 +8,18 @@ each install_secret
 each from README.md background '--initial-cluster'
 eventually execute host1 raftlookupd status
 each repairs_channels
+
+# Add tokens to that cluster
+eventually raftlookupd channel create orders billing --endpoints=host1:4161
+run 'raftlookupd init'
+become_service() {
+  execute "$host" pkill --exact raftlookupd
+  eventually execute "$host" sh -c '! pgrep --exact raftlookupd'
+  run 'install.sh'
+  eventually curl -sf "$host:4161/readyz"
+}
+each become_service
+from docs/installation.md shows 'admin.env' -x healthy
+healthy host{1,2,3}
+each is_secure
+has_channel

@@ -207,7 +207,7 @@ fn a_configuration_that_cannot_use_the_data_path_is_refused() {
     machine.write(CONFIG, &config.replace("\"a", "\"b"));
     machine
         .install()
-        .expect_stderr(1, "the data of the member a");
+        .expect_stderr(1, "names the member a, not b");
     assert_eq!(machine.read("etc/raftlookupd.toml"), config);
     fs::remove_dir(data_path.join("log")).unwrap();
     machine.install().expect_code(0);

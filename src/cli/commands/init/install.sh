@@ -38,13 +38,16 @@ setting() { # KEY FILE
 check_data_path() {
     data_path=$(setting data_path new/$config)
     old_name=$(setting name "/etc/$config")
+    new_name=$(setting name new/$config)
     if [ "$data_path" != "$(setting data_path "/etc/$config")" ]; then
         # systemd creates the default directory.
         [ "$data_path" = /var/lib/raftlookupd ] || runuser -u raftlookupd -- test -w "$data_path" ||
             fail "the user raftlookupd cannot write to the data_path \"$data_path\": correct it, or create the directory"
-    elif [ -n "$old_name" ] && [ "$old_name" != "$(setting name new/$config)" ] && [ -d "$data_path/log" ]; then
-        fail "according to /etc/$config, this machine has the data of the member $old_name: install that member's \
-directory, or empty the data path. If you have moved another member's data here, correct the name in that file"
+    elif [ -n "$old_name" ] && [ "$old_name" != "$new_name" ] && [ -d "$data_path/log" ]; then
+        # Only a member can read whose data that is.
+        fail "$data_path holds a member's data, and /etc/$config names the member $old_name, not $new_name. If the data \
+is that of $new_name, correct the name in that file, and try again. Otherwise, install the files of its own member, or \
+empty the data path"
     fi
 }
 
