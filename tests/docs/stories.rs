@@ -77,6 +77,7 @@ stories! {
     recipes "docs/recipes.md"
     reference "docs/reference.md"
     releasing "docs/development/releasing.md"
+    repairs "docs/repairs.md"
     security "docs/security.md"
     shared_machines "docs/other-installations.md#share-machines-with-nsqds"
     topics "docs/topics.md"

@@ -16,7 +16,6 @@ echo "$text" >topics.toml
 shows 'raftlookupd apply topics.toml' 'waiting for the members'
 if grep warning "$output"; then exit 1; fi
 curl -s '127.0.0.1:4151/stats?format=json&topic=orders' | grep '"shipping"' >/dev/null
-shows 'topics.toml --on-nsqds' -x 'nsqds changed: 0, unchanged: 1, left: 0'
 
 # Retire a channel or topic
 shows 'legacy --on-nsqds' 'nothing was changed, because deleting orders/legacy destroys 3 messages'
