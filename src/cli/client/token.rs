@@ -116,21 +116,26 @@ impl Authorization for Option<Token> {
             return Ok(None);
         };
         let shown = escape(&path.to_string_lossy()).to_string();
+        let is_token_refused = self.header_for(method, url).is_some();
         match read_if_member_runs(path.parent().unwrap_or(path)) {
             Ok(Some(token)) => Ok(bearer_header(&token)),
             Ok(None) => Err(format!(
                 "it asks for the token in {shown}, which was not sent, because no member runs on that data path: check \
                  which program listens at this address"
             )),
-            Err((failed, error)) if failed != path => Err(format!(
-                "the member's token in {shown} was not sent, because {} cannot be opened to see whether a member runs \
-                 there: {error}; run the command with sudo, or pass the token with --token-file",
-                escape(&failed.to_string_lossy())
-            )),
-            Err((_, error)) => {
-                let is_token_refused = self.header_for(method, url).is_some();
-                Err(explain_unreadable_token(&shown, &error, is_token_refused))
+            Err((failed, error)) if failed != path => {
+                let failed = escape(&failed.to_string_lossy()).to_string();
+                let refusal = if is_token_refused {
+                    "the given token was refused, and "
+                } else {
+                    ""
+                };
+                Err(format!(
+                    "{refusal}the member's own token was not sent, because {failed} cannot be opened to see whether a \
+                     member runs there: {error}; run the command with sudo, or with --token-file {shown}"
+                ))
             }
+            Err((_, error)) => Err(explain_unreadable_token(&shown, &error, is_token_refused)),
         }
     }
 }
@@ -356,7 +361,17 @@ mod tests {
             error.contains("LOCK cannot be opened") && error.contains("--token-file"),
             "{error}"
         );
-        assert!(!error.contains("cannot be read"), "{error}");
+        assert!(
+            !error.contains("cannot be read") && !error.contains("was refused"),
+            "{error}"
+        );
+        let token = Token {
+            header: bearer_header("rlk_old").unwrap(),
+            prefers_https: false,
+            required_by: Arc::default(),
+        };
+        let error = header_for_file(Some(token), BACKUP_URL, &file).unwrap_err();
+        assert!(error.contains("the given token was refused"), "{error}");
     }
 
     #[test]
