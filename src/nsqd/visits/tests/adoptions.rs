@@ -30,6 +30,9 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(90);
 /// Between its connection and the end of its repair, an nsqd is neither listed nor named.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The same if each of the repair's requests is slow.
+const SLOW_REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub(super) const FOREVER: Duration = Duration::from_secs(10_000);
 
 /// The first nsqds each have another member, and nothing ever happens to them.
@@ -221,11 +224,16 @@ impl Watched {
             names(report, index) || state.is_listed(*member, index, "orders")
         };
         let is_slow = nsqd.fault == Fault::IsSlow;
-        if reports.iter().all(is_known) || has_member && is_slow {
+        if reports.iter().all(is_known) {
             *known_at = Instant::now();
         }
         assert!(
-            known_at.elapsed() < REPAIR_TIMEOUT,
+            known_at.elapsed()
+                < if is_slow {
+                    SLOW_REPAIR_TIMEOUT
+                } else {
+                    REPAIR_TIMEOUT
+                },
             "nsqd {index} is neither listed nor named: {:?}",
             nsqd.requests
         );

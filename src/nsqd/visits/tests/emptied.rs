@@ -22,17 +22,20 @@ enum Fate {
     KeepsDisk,
     /// Its topic is missing until the first message.
     LosesDisk,
-    /// A consumer that subscribes directly creates the channels of the other topics again.
+    /// Consumers that subscribe directly create all channels again, apart from one.
     LosesDiskBesideSidecar,
+    /// It has connected again, so that only a repair may deal with it.
+    KeepsDiskAndConnects,
     LosesDiskAndHangs,
     LosesDiskAndIsSlow,
 }
 
-const FATES: [Fate; 6] = [
+const FATES: [Fate; 7] = [
     Fate::KeepsRunning,
     Fate::KeepsDisk,
     Fate::LosesDisk,
     Fate::LosesDiskBesideSidecar,
+    Fate::KeepsDiskAndConnects,
     Fate::LosesDiskAndHangs,
     Fate::LosesDiskAndIsSlow,
 ];
@@ -55,9 +58,14 @@ impl Fate {
                 .retain(|name, _| !name.ends_with("#ephemeral"));
         }
         match self {
-            Fate::KeepsRunning | Fate::KeepsDisk => {}
+            Fate::KeepsRunning | Fate::KeepsDisk | Fate::KeepsDiskAndConnects => {}
             Fate::LosesDiskBesideSidecar => {
-                drop(nsqd.topics.insert("orders".into(), Default::default()))
+                // Its topic has another channel, and another topic has a channel of its name.
+                nsqd.topics
+                    .get_mut("refunds")
+                    .unwrap()
+                    .channels
+                    .remove("audit");
             }
             _ => nsqd.topics.clear(),
         }
@@ -83,7 +91,9 @@ fn start_nsqd(world: &World, random: &mut Random) -> Vec<usize> {
     {
         state.nsqds[nsqd].create_topic(topic, &["archive"]);
     }
-    state.nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
+    for topic in ["orders", "refunds"] {
+        state.nsqds[nsqd].create_topic(topic, &["billing", "audit"]);
+    }
     drop(state);
     let members = Vec::from_iter(random.index(MEMBERS)..MEMBERS);
     members
@@ -110,6 +120,15 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
             .enumerate()
             .for_each(|(nsqd, fate)| fate.strike(&world, nsqd));
         world.run_for(2_000).await;
+        let connected = FATES
+            .iter()
+            .position(|fate| *fate == Fate::KeepsDiskAndConnects)
+            .unwrap();
+        members[connected]
+            .iter()
+            .for_each(|member| world.connect_to(connected, *member));
+        world.run_for(1_000).await;
+        world.state().nsqds[connected].requests.clear();
         let checks = [0, 1, 2].map(|member| {
             let (visits, world) = (world.visits(member), world.clone());
             let registry = SimulatedEnvironment { world, member };
@@ -120,6 +139,7 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
             checks.iter().all(|check| check.is_finished()),
             "the first lookups wait"
         );
+        assert_eq!(world.state().nsqds[connected].requests, [""; 0]);
         // The members that lack an nsqd learn of it from the commit.
         world.run_for(1_000).await;
         for (nsqd, fate) in FATES.iter().enumerate() {
@@ -127,7 +147,7 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
                 let is_listed = world.state().is_listed(member, nsqd, "orders");
                 assert_ne!(is_listed, fate.is_unlisted(), "{fate:?} at member {member}");
             }
-            if fate.is_unlisted() {
+            if *fate == Fate::LosesDisk {
                 world.state().nsqds[nsqd].create_topic("orders", &[]);
             }
         }

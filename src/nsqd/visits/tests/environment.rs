@@ -1,5 +1,6 @@
 //! Connects the repair of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,7 +234,7 @@ pub(super) struct SimulatedClient {
     nsqd: usize,
     restarts: u32,
     /// The list of lookupds that it has read last.
-    read_list: Mutex<Vec<String>>,
+    read_list: Mutex<BTreeMap<String, Option<usize>>>,
 }
 
 impl SimulatedClient {
@@ -288,10 +289,12 @@ fn no_response() -> NsqdError {
 
 impl LookupdRequests for SimulatedClient {
     async fn lookupds(&self) -> Result<Vec<String>, NsqdError> {
-        let get = |nsqd: &mut Nsqd| Ok(nsqd.lookupds.clone());
-        let list = self.request("get lookupds".into(), get).await?;
-        self.read_list.lock().clone_from(&list);
-        Ok(list)
+        let get = |nsqd: &mut Nsqd| {
+            let with_adder = |it: &String| (it.clone(), nsqd.added_lookupds.get(it).copied());
+            *self.read_list.lock() = nsqd.lookupds.iter().map(with_adder).collect();
+            Ok(nsqd.lookupds.clone())
+        };
+        self.request("get lookupds".into(), get).await
     }
 
     async fn set_lookupds(&self, list: &[String]) -> Result<(), NsqdError> {
@@ -300,14 +303,14 @@ impl LookupdRequests for SimulatedClient {
         let set = |nsqd: &mut Nsqd| {
             // nsqd cannot change its list conditionally, so a member answers only for its changes to what it has read.
             let read = self.read_list.lock();
-            for removed in read.iter().filter(|address| !list.contains(address)) {
-                let adder = nsqd.added_lookupds.get(removed);
-                assert!(
-                    adder == Some(member) || *read != nsqd.lookupds,
+            for (removed, adder) in read.iter().filter(|(address, _)| !list.contains(address)) {
+                assert_eq!(
+                    *adder,
+                    Some(*member),
                     "member {member} has removed {removed}"
                 );
             }
-            for added in list.iter().filter(|address| !read.contains(address)) {
+            for added in list.iter().filter(|address| !read.contains_key(*address)) {
                 assert_eq!(
                     member_at(added),
                     Some(*member),

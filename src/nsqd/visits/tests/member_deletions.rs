@@ -15,8 +15,11 @@ use super::world::{State, World};
 const CHANNEL: &str = "audit";
 const OTHER_CHANNEL: &str = "archive";
 
-/// Two intervals between PINGs, the check for a drain, two slow visits, and the commit.
-const DELETION_TIMEOUT_MS: u64 = 65_000;
+/// Two intervals between PINGs, the check for a drain, and the commit.
+const DELETION_TIMEOUT_MS: u64 = 45_000;
+
+/// At a slow nsqd, each of two visits takes ten seconds, with its connection.
+const SLOW_VISITS_MS: u64 = 20_000;
 
 /// Why an nsqd unregisters the channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +97,7 @@ impl Cause {
 }
 
 #[test]
-fn a_channel_goes_if_and_only_if_it_was_confirmed() {
+fn a_channel_goes_if_and_only_if_it_was_deleted_for_good() {
     for_each_seed(async |seed| {
         let (world, mut random) = (World::start(seed, ""), Random::new(seed, 1));
         let cause = CAUSES[seed as usize % CAUSES.len()];
@@ -105,13 +108,14 @@ fn a_channel_goes_if_and_only_if_it_was_confirmed() {
             let member = 1 + random.index(MEMBERS - 1);
             world.restart_member(member, Duration::from_secs(600)).await;
         }
-        // The statistics then take ten seconds, with the connection.
+        let mut timeout_ms = DELETION_TIMEOUT_MS;
         if random.percent_chance(30) {
+            timeout_ms += SLOW_VISITS_MS;
             world.state().nsqds[nsqd].fault = Fault::IsSlow;
         }
         unregister_channel(&world, nsqd, cause, &mut random);
         let mut request = cause.racing_request();
-        for _ in 0..DELETION_TIMEOUT_MS / 100 {
+        for _ in 0..timeout_ms / 100 {
             world.run_for(100).await;
             let mut state = world.state();
             if let Some(event) = request.take_if(|_| cause.is_being_deleted(&state)) {

@@ -389,7 +389,9 @@ async fn a_member_whose_stop_has_timed_out_pauses_nothing_more() {
     start_bare_nsqd(&world, Fault::HangsHalfway);
     let slow = start_bare_nsqd(&world, Fault::IsSlow);
     world.run_for(2_000).await;
+    let began = tokio::time::Instant::now();
     world.visits(0).stop().await;
+    assert_eq!(began.elapsed(), crate::nsqd::visits::STOP_TIMEOUT);
     world.run_for(15_000).await;
     assert_eq!(take_requests(&world, slow), "info, stats orders");
 }
