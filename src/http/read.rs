@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use raftlookupd_raft::storage::registry::db::{QueryContext, RegistrationDb};
-use raftlookupd_raft::{NodeHandle, TopicWatch};
+use raftlookupd_raft::{NodeHandle, READ_BARRIER_TIMEOUT, TopicWatch};
 
 use crate::http::AppState;
 use crate::http::cache::CacheQuery;
@@ -21,9 +21,6 @@ use crate::nsqd::handle::read_or_empty;
 use crate::nsqd::owner::{PendingRegistrations, PendingScope, ReceiptScope};
 use crate::nsqd::shared_scans::{RegistryFreshness, SharedPending};
 use crate::text::durations::unix_millis;
-
-/// Longer than an election, and short enough to respond within a second.
-pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// A member that has no registry this long after its start responds from its sessions, even while it is catching up. An
 /// error would not send a starting consumer to another member: go-nsq's first poll asks only its first address.
@@ -87,7 +84,7 @@ pub(super) struct RegistryRead<S = NodeHandle> {
 
 /// Begins a read. Unless the client requests a stale read, it waits up to `timeout` for a read barrier, and for the
 /// commands in the scope that nsqds have sent to this member. A read that must be linearizable waits up to
-/// [`BARRIER_TIMEOUT`] instead.
+/// [`READ_BARRIER_TIMEOUT`] instead.
 pub(super) async fn begin_read(
     state: &AppState,
     scope: ReceiptScope<'_>,
@@ -96,7 +93,7 @@ pub(super) async fn begin_read(
 ) -> Result<RegistryRead, HttpError> {
     let started = Instant::now();
     let deadline = match consistency {
-        Consistency::Linearizable => started + BARRIER_TIMEOUT,
+        Consistency::Linearizable => started + READ_BARRIER_TIMEOUT,
         Consistency::Default | Consistency::Stale => started + timeout,
     };
     // Their commits proceed during the barrier, so the two waits do not add up.
@@ -383,7 +380,12 @@ impl RegistryRead {
         &self,
         state: &AppState,
     ) -> Result<RegistryRead, HttpError> {
-        read_after_barrier(state, self.consistency, Instant::now() + BARRIER_TIMEOUT).await
+        read_after_barrier(
+            state,
+            self.consistency,
+            Instant::now() + READ_BARRIER_TIMEOUT,
+        )
+        .await
     }
 
     /// How long the topic's producers stay the same without an event; `None` if indefinitely.

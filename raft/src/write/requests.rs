@@ -208,7 +208,14 @@ fn estimated_size(event: &Event) -> usize {
 
 /// Takes the place of a withdrawn event. Only the leader may propose this event, so every version refuses it in a
 /// member's batch.
-pub const WITHDRAWN_EVENT: Event = Event::Sweep;
+pub(crate) const WITHDRAWN_EVENT: Event = Event::Sweep;
+
+/// Withdraws those of an owner's events that it no longer wants.
+pub fn withdraw_obsolete(events: &mut [Event], is_obsolete: impl Fn(&Event) -> bool) {
+    for event in events.iter_mut().filter(|event| is_obsolete(event)) {
+        *event = WITHDRAWN_EVENT;
+    }
+}
 
 /// The refusal of [`WITHDRAWN_EVENT`]. The registry must never refuse a real request in this way, or its client would
 /// be told that there is no quorum. A test checks that.

@@ -23,7 +23,7 @@ mod writes;
 
 use std::time::Duration;
 
-use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::{NodeHandle, READ_BARRIER_TIMEOUT};
 
 use super::context::{FOREVER, HostId, SECOND, Time, between, now};
 use super::faults::LinkFault;
@@ -379,7 +379,7 @@ fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
                             .change_link(outside, leader, |link| link.is_blocked = false);
                     }
                 }
-                world.read(last, CLIENT_TIMEOUT);
+                world.read(last, READ_BARRIER_TIMEOUT);
                 world.run_for(20);
             }
         });
@@ -618,7 +618,7 @@ fn a_paused_leader_is_replaced_and_its_batches_go_to_the_next_one() {
         world.pause(leader);
         assert_eq!(world.wait_for(write), Some(true));
         // At first, the resumed member still believes that it leads.
-        let read = world.read(leader, CLIENT_TIMEOUT);
+        let read = world.read(leader, READ_BARRIER_TIMEOUT);
         world.repair(leader);
         world.wait_for(read);
         world.require_writes(&[a, b], SECOND);

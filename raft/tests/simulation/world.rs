@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftlookupd_raft::{
-    BootstrapMode, Error, MemberConfig, NodeHandle, Security, StartupStatus, Status,
+    BootstrapMode, Error, MemberConfig, NodeHandle, READ_BARRIER_TIMEOUT, Security, StartupStatus,
+    Status,
 };
 use tempfile::TempDir;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
@@ -27,9 +28,6 @@ use super::tls::SimulatedTls;
 
 /// The time that a member allows for a REGISTER.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The time that a member allows for the barrier of a lookup. It outlasts the barrier's own wait for entries to be applied.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The wall clock at the start of a simulation.
 pub const EPOCH: u64 = 1_700_000_000_000;
@@ -434,7 +432,7 @@ impl World {
         if now() >= self.next_write_at {
             self.next_write_at = now() + between(1..=500);
             self.write(self.any_voter(), CLIENT_TIMEOUT);
-            self.read(self.any_member(), LOOKUP_TIMEOUT);
+            self.read(self.any_member(), READ_BARRIER_TIMEOUT);
             if one_in(8) {
                 self.request(self.any_voter(), |node| {
                     self.clients.clone().delete_as_member(node, CLIENT_TIMEOUT)
@@ -453,10 +451,10 @@ impl World {
         }
         let (reader, until) = self.read_burst;
         if now() < until && now().is_multiple_of(self.settings.lease_duration / LEASE_DURATION) {
-            self.read(reader, LOOKUP_TIMEOUT);
+            self.read(reader, READ_BARRIER_TIMEOUT);
         }
         if self.clients.take_new_ack() {
-            self.read(self.any_member(), LOOKUP_TIMEOUT);
+            self.read(self.any_member(), READ_BARRIER_TIMEOUT);
         }
     }
 

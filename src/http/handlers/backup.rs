@@ -9,13 +9,13 @@ use axum::body::Bytes;
 use axum::extract::State;
 use hyper::body::{Body, Frame, SizeHint};
 use raftlookupd_raft::offline::backup::ReadyBackup;
-use raftlookupd_raft::{AsyncFile, Error};
+use raftlookupd_raft::{AsyncFile, Error, READ_BARRIER_TIMEOUT};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::http::audit::Requester;
 use crate::http::error::HttpError;
-use crate::http::read::{BARRIER_TIMEOUT, Consistency};
+use crate::http::read::Consistency;
 use crate::http::response::{ApiResponse, StaleReason};
 use crate::http::{AppState, SharedState};
 use crate::metrics::ReadKind;
@@ -51,8 +51,8 @@ async fn take_backup(
     } else {
         let earlier_commands = state
             .owner
-            .wait_for_earlier_commands(ReceiptScope::All, Instant::now() + BARRIER_TIMEOUT);
-        match node.barrier(BARRIER_TIMEOUT).await {
+            .wait_for_earlier_commands(ReceiptScope::All, Instant::now() + READ_BARRIER_TIMEOUT);
+        match node.barrier(READ_BARRIER_TIMEOUT).await {
             // A member that stores no entries falls behind, although its cluster has a quorum.
             Err(_) if !node.accepts_removals() => return Err(Error::DiskFull.into()),
             confirmed => confirmed?,

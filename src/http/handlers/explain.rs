@@ -3,6 +3,7 @@
 
 use axum::extract::State;
 use raftlookupd_raft::NodeHandle;
+use raftlookupd_raft::READ_BARRIER_TIMEOUT;
 use raftlookupd_raft::storage::registry::db::{
     GapFilter, HistoryFilter, ProducerExplanation, QueryContext, RegistrationDb,
 };
@@ -19,7 +20,7 @@ use crate::http::explanation::ExplainContext;
 use crate::http::history::event_summary;
 use crate::http::listing::RegistryView;
 use crate::http::query::QueryParams;
-use crate::http::read::{BARRIER_TIMEOUT, Consistency, begin_read};
+use crate::http::read::{Consistency, begin_read};
 use crate::http::response::ApiResponse;
 use crate::http::response_pool::{BodyWriter, PoolKind};
 use crate::nsqd::handle::OwnerHandle;
@@ -39,7 +40,7 @@ pub(in crate::http) async fn explain(
         &state,
         ReceiptScope::Topic(&topic),
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     let owner = state.owner.clone();
@@ -185,7 +186,7 @@ pub(in crate::http) async fn gaps(
         &state,
         scope,
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     let pool = PoolKind::Registry;
@@ -217,7 +218,7 @@ pub(in crate::http) async fn events(
         &state,
         ReceiptScope::topic_or_all(topic.as_deref()),
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     let is_stale = read.is_stale();
@@ -301,7 +302,7 @@ pub(in crate::http) async fn idle(
         &state,
         ReceiptScope::All,
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     Ok(read.respond_small(|node, _| ApiResponse::json(&node.read(|db| idle_names(db, dry_run)))))

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
+use raftlookupd_raft::READ_BARRIER_TIMEOUT;
 use raftlookupd_raft::storage::registry::db::{OwnedProducer, QueryContext};
 use raftlookupd_raft::storage::registry::values::ProducerId;
 
@@ -17,9 +18,7 @@ use crate::http::explanation::ExplainContext;
 use crate::http::handlers::explain::{explain_context, parse_producer};
 use crate::http::listing::{Listing, Order, RegistrySource};
 use crate::http::query::QueryParams;
-use crate::http::read::{
-    BARRIER_TIMEOUT, Consistency, RegistryRead, begin_read, begin_read_without_registry,
-};
+use crate::http::read::{Consistency, RegistryRead, begin_read, begin_read_without_registry};
 use crate::http::response::{ApiResponse, BodyHash};
 use crate::http::response_pool::PoolKind;
 use crate::http::watching::{EventStream, LongPoll, Watcher};
@@ -48,7 +47,10 @@ async fn serve(
     }
     let (scope, timeout) = match &listing {
         Listing::Channels(topic) => (ReceiptScope::Channels(topic), CHANNELS_BARRIER_TIMEOUT),
-        _ => (ReceiptScope::topic_or_all(listing.topic()), BARRIER_TIMEOUT),
+        _ => (
+            ReceiptScope::topic_or_all(listing.topic()),
+            READ_BARRIER_TIMEOUT,
+        ),
     };
     let read = begin_read(state, scope, consistency, timeout).await?;
     poll.respond(state, client, listing, order, read).await
@@ -125,7 +127,7 @@ pub(in crate::http) async fn names(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, ReceiptScope::All, consistency, READ_BARRIER_TIMEOUT).await?;
     let pool = PoolKind::Registry;
     let response = read.respond_large(&state, &client, pool, None, |registry, writer| {
         registry.write_all_names(writer)?;
@@ -147,7 +149,7 @@ pub(in crate::http) async fn coverage(
     }
     let scope = ReceiptScope::topic_or_all(topic.as_deref());
     let consistency = Consistency::from_params(&query)?;
-    let read = begin_read(&state, scope, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, scope, consistency, READ_BARRIER_TIMEOUT).await?;
     // Even for one topic, this must not delay the lookups that consumers wait for in the other pool.
     let pool = PoolKind::Registry;
     let response = read.respond_large(&state, &client, pool, None, move |registry, writer| {
@@ -204,7 +206,7 @@ pub(in crate::http) async fn nsqds(
         };
         return Ok(serve_nsqds(&state, &client, read, is_requested, context).await);
     }
-    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, ReceiptScope::All, consistency, READ_BARRIER_TIMEOUT).await?;
     Ok(serve_nsqds(&state, &client, read, is_requested, explain_context).await)
 }
 
@@ -239,7 +241,7 @@ pub(in crate::http) async fn scrape_targets(
         &state,
         ReceiptScope::All,
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     let (pool, scope) = (PoolKind::Registry, Some(PendingScope::Disconnects));
@@ -261,7 +263,7 @@ pub(in crate::http) async fn pinned(
         &state,
         ReceiptScope::All,
         Consistency::from_params(&query)?,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     let pool = PoolKind::Registry;
@@ -278,7 +280,7 @@ pub(in crate::http) async fn debug(
     client: ClientSocket,
     consistency: Consistency,
 ) -> Result<ApiResponse, HttpError> {
-    let read = begin_read(&state, ReceiptScope::All, consistency, BARRIER_TIMEOUT).await?;
+    let read = begin_read(&state, ReceiptScope::All, consistency, READ_BARRIER_TIMEOUT).await?;
     Ok(read
         .serve_listing(&state, &client, &Listing::Debug, Order::Stable)
         .await)
@@ -304,7 +306,7 @@ pub(in crate::http) async fn watch(
         &state,
         ReceiptScope::Topic(&topic),
         consistency,
-        BARRIER_TIMEOUT,
+        READ_BARRIER_TIMEOUT,
     )
     .await?;
     // A browser that reconnects repeats the query, so the header is newer.

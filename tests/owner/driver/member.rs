@@ -5,8 +5,8 @@ use raftlookupd::nsqd::owner::{
     EMPTY_REGISTRY, Effect, Now, Owner, OwnerSettings, PendingRegistrations, PendingScan,
     PendingScope, Register, SessionId,
 };
-use raftlookupd_raft::WITHDRAWN_EVENT;
 use raftlookupd_raft::owner::BatchBudget;
+use raftlookupd_raft::withdraw_obsolete;
 use raftlookupd_storage::event::{BatchResult, Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::db::{ProposalApplier, QueryContext, RegistrationDb};
 use raftlookupd_storage::registry::values::{MemberId, PeerInfo, ProducerId};
@@ -192,12 +192,14 @@ impl Member {
 
     /// Withdraws the obsolete events of the batch in flight, as the batcher does before a retry.
     pub fn prepare_retry(&mut self, now: Now) {
-        let events = self
-            .in_flight
-            .iter_mut()
-            .flat_map(|it| &mut it.batch.events[it.request_count..]);
-        for event in events.filter(|event| self.owner.is_obsolete(now, event)) {
-            *event = WITHDRAWN_EVENT;
+        if let Some(InFlightBatch {
+            batch,
+            request_count,
+        }) = &mut self.in_flight
+        {
+            withdraw_obsolete(&mut batch.events[*request_count..], |event| {
+                self.owner.is_obsolete(now, event)
+            });
         }
     }
 
