@@ -25,7 +25,7 @@ static ALLOCATOR_OPTIONS: &[u8; 75] =
     b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
 
 /// Starts the thread with which jemalloc returns unused memory. Without it, that happens only during allocations, so a quiet
-/// member would count freed memory for minutes, and stay read-only. As an option, it would also burden each command.
+/// member would count freed memory for a minute, and stay read-only. In `ALLOCATOR_OPTIONS`, each command would start it too.
 #[cfg(feature = "profiles")]
 pub(crate) fn start_allocator_thread() {
     use tikv_jemalloc_ctl::{background_thread, max_background_threads};

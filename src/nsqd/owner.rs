@@ -45,7 +45,7 @@
 //! | pending | its command got a response, and HTTP responses add the name | `session`, `outage` | stays | ends | becomes an orphan, unless it is ephemeral or listed, or this member closes the session | is served until the nsqd is back |
 //! | orphan | it is pending without a session | `outage/orphans` | stays | ends | stays | ends |
 //! | kept | it is recorded and unwanted, but the nsqd may repeat it | `producer/lifecycle` | is released | ends | stays if a session is still reconnecting; if inherited, until the leader expires it | every recorded name is kept |
-//! | due for a member deletion | it was deleted on its last nsqd, or revived by this member's late event | `member_deletions` | after 15 s, is due or waits for the nsqd's statistics | stays | ends, unless it is due | ends |
+//! | awaiting a member deletion | it was deleted on its last nsqd, or revived by this member's late event | `member_deletions` | after 15 s, is due or waits for the nsqd's statistics | stays | ends, unless it is due | ends |
 //! | removed remotely | another member's event has removed its claim | `producer/remote_removals` | is claimed again if wanted | ends | ends with the last session | ends |
 //!
 //! # Where things are decided

@@ -9,7 +9,7 @@
 //!
 //! - `scheduler` decides when to visit which nsqd, and `visit` carries out one of its visits.
 //! - `connector` chooses the address of an nsqd, and connects there.
-//! - `environment` is all that the visits need of the rest of the member. `live` implements it, and the tests simulate it.
+//! - `environment` is all that the visits need of a member that serves its registry. `live` implements it, and the tests simulate it.
 //!
 //! This file shares the scheduler between the connections and the visits. Lock order: the scheduler, then the owner.
 //!

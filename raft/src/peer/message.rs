@@ -420,7 +420,7 @@ pub(crate) struct ReportRequest;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
-    /// The settings that must be the same at all members.
+    /// What the program reports, such as its addresses, and the settings that members compare.
     pub(crate) settings: Vec<ReportedValue>,
     /// Always `None`, and never read. A placeholder, because fields are encoded by position.
     pub(crate) grace_cutoff: Option<UnixMillis>,

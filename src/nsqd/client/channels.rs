@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An unpause is not repeated after this time, because a member's timeout for each attempt is long.
 const UNPAUSE_RETRY_PERIOD: Duration = Duration::from_secs(30);
 
-/// The requests that a plan needs. The simulation of repairs replaces them.
+/// The requests that a plan needs. The simulation of visits replaces them.
 pub(crate) trait TopicRequests: Send + Sync {
     /// Creates a channel. Unlike a consumer's subscription, this never creates the topic.
     fn create_channel(

@@ -65,7 +65,7 @@ struct InFlightBatch {
     /// When the batch became known to be committed, and the waiting commands got their replies.
     committed_at: Option<MonotonicTime>,
     /// Whether its names are served as pending, because it is committed but still not applied here.
-    is_pending: bool,
+    is_served_as_pending: bool,
 }
 
 impl Batches {
@@ -90,7 +90,9 @@ impl Batches {
     }
 
     pub(super) fn is_oldest_pending(&self) -> bool {
-        self.in_flight.front().is_some_and(|batch| batch.is_pending)
+        self.in_flight
+            .front()
+            .is_some_and(|batch| batch.is_served_as_pending)
     }
 
     /// While this member is late in applying, the committed claims of a topic, each with the last REGISTER before its batch.
@@ -156,7 +158,7 @@ impl Batches {
         let mut changes = Vec::new();
         for batch in &mut self.in_flight {
             if batch.committed_at.is_some_and(|at| at <= committed_by)
-                && !std::mem::replace(&mut batch.is_pending, true)
+                && !std::mem::replace(&mut batch.is_served_as_pending, true)
             {
                 changes.extend(batch.changes.iter().cloned());
             }

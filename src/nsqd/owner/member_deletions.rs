@@ -181,7 +181,7 @@ impl Owner {
     }
 }
 
-/// When it is due.
+/// When a deletion is due.
 impl Owner {
     /// Handles this member's applied release.
     pub(super) fn check_released_name(
@@ -289,7 +289,7 @@ fn is_idle((topic, channel): &SharedRegistrationKey, db: &RegistrationDb) -> boo
     db.is_idle(topic, channel.as_deref())
 }
 
-/// Its proposal.
+/// How a deletion is proposed.
 impl Owner {
     /// Whether the next batch may have deletions. An old registry could lack a claim or a pin.
     pub(super) fn can_propose_deletions(&self) -> bool {

@@ -36,7 +36,7 @@ const MAX_NAMES_PER_CHECK: usize = 512;
 /// What the owner remembers because this member cannot commit, or recently could not.
 #[derive(Debug, Default)]
 pub(super) struct OutageState {
-    pending: Tracked<PendingProducers>,
+    pending_producers: Tracked<PendingProducers>,
     orphans: Orphans,
     /// Sessions that a snapshot has closed. Their names are served until their nsqds are back, but are never recorded.
     closed_sessions: Tracked<BTreeMap<Arc<ProducerId>, Vec<Session>>>,
@@ -79,7 +79,7 @@ impl OutageState {
     }
 
     pub(super) fn on_topic_registered(&mut self, id: &Arc<ProducerId>, topic: &Arc<str>) {
-        self.pending.edit().add_topic(id, topic);
+        self.pending_producers.edit().add_topic(id, topic);
     }
 
     /// The nsqd was back after the snapshot and has left, so its closed sessions no longer stand for it.
@@ -89,12 +89,12 @@ impl OutageState {
 
     pub(super) fn on_producer_forgotten(&mut self, id: &ProducerId) {
         if !self.closed_sessions.contains_key(id) {
-            self.pending.edit().remove(id);
+            self.pending_producers.edit().remove(id);
         }
     }
 
     fn revision(&self) -> u64 {
-        self.pending.revision()
+        self.pending_producers.revision()
             + self.orphans.revision()
             + self.closed_sessions.revision()
             + self.began_at.revision()
@@ -105,7 +105,7 @@ impl OutageState {
 impl Owner {
     /// Whether any producer is pending, has left orphans, or is inherited and must be omitted.
     pub fn has_pending(&self) -> bool {
-        !self.outage.pending.all().is_empty()
+        !self.outage.pending_producers.all().is_empty()
             || self.outage.orphans.len() > 0
             || self.omits_inherited()
     }
@@ -126,7 +126,7 @@ impl Owner {
     pub(super) fn count_pending(&self, db: &RegistrationDb) -> usize {
         let wanted = self
             .outage
-            .pending
+            .pending_producers
             .all()
             .iter()
             .filter_map(|id| self.wanted(id, db));
@@ -134,7 +134,7 @@ impl Owner {
     }
 
     pub(super) fn set_pending(&mut self, id: &Arc<ProducerId>) {
-        if !self.outage.pending.contains(id) {
+        if !self.outage.pending_producers.contains(id) {
             self.index_pending(id);
         }
     }
@@ -160,21 +160,21 @@ impl Owner {
 
     fn set_removals_pending(&mut self, id: &Arc<ProducerId>) {
         self.set_pending(id);
-        if !self.outage.pending.has_removals(id) {
-            self.outage.pending.edit().set_removals(id, true);
+        if !self.outage.pending_producers.has_removals(id) {
+            self.outage.pending_producers.edit().set_removals(id, true);
         }
     }
 
     /// Updates the topics of a producer that has lost a session, if the producer is pending.
     pub(super) fn reindex_pending(&mut self, id: &Arc<ProducerId>) {
-        if self.outage.pending.contains(id) {
+        if self.outage.pending_producers.contains(id) {
             self.index_pending(id);
         }
     }
 
     fn index_pending(&mut self, id: &Arc<ProducerId>) {
         let topics: Vec<Arc<str>> = self.served_topics_of(id).cloned().collect();
-        self.outage.pending.edit().insert(id, &topics);
+        self.outage.pending_producers.edit().insert(id, &topics);
     }
 
     fn served_topics_of(&self, id: &ProducerId) -> impl Iterator<Item = &Arc<str>> {
@@ -226,7 +226,7 @@ impl Owner {
         // Only now, because the closed sessions count too.
         let wants_topic = |session: &Session| session.claims.contains(topic, None);
         if !self.served_sessions_of(id).any(wants_topic) {
-            self.outage.pending.edit().remove_topic(id, topic);
+            self.outage.pending_producers.edit().remove_topic(id, topic);
         }
     }
 
@@ -298,17 +298,17 @@ impl Owner {
         // After a first PING, the comparison of all names finds the topics that the nsqd no longer has.
         let has_removals = is_stalled && producer.is_reconciling()
             || producer.has_unapplied_removals()
-                && (is_stalled || self.outage.pending.has_removals(id));
+                && (is_stalled || self.outage.pending_producers.has_removals(id));
         if has_removals || self.outage.closed_sessions.contains_key(id) {
             return self.set_removals_pending(id);
         }
-        if self.outage.pending.has_removals(id) {
-            self.outage.pending.edit().set_removals(id, false);
+        if self.outage.pending_producers.has_removals(id) {
+            self.outage.pending_producers.edit().set_removals(id, false);
         }
         if has_names || is_late {
             self.set_pending(id);
-        } else if !is_unlisted && self.outage.pending.contains(id) {
-            self.outage.pending.edit().remove(id);
+        } else if !is_unlisted && self.outage.pending_producers.contains(id) {
+            self.outage.pending_producers.edit().remove(id);
         }
     }
 
@@ -341,7 +341,7 @@ impl Owner {
 
     /// Checks that a lookup finds each pending producer under each topic that it wants.
     pub(super) fn check_outage_invariants(&self) {
-        let pending = &self.outage.pending;
+        let pending = &self.outage.pending_producers;
         pending.check_invariants();
         for id in pending.all() {
             for topic in self.served_topics_of(id) {

@@ -31,8 +31,11 @@ pub(crate) trait LoadedRegistry: Sync {
     /// Runs a short query.
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
 
-    /// This member's id and the cluster's time.
-    fn member_and_time(&self) -> (MemberId, UnixMillis);
+    /// This member's id.
+    fn member(&self) -> MemberId;
+
+    /// The cluster's time.
+    fn now(&self) -> UnixMillis;
 }
 
 impl<E: Environment> Visits<E> {
@@ -43,7 +46,7 @@ impl<E: Environment> Visits<E> {
         registry: &impl LoadedRegistry,
         max_visits: usize,
     ) {
-        let (member, _) = registry.member_and_time();
+        let member = registry.member();
         let nsqds = registry.read(|db| db.attached_producers(member));
         let checks = stream::iter(nsqds).for_each_concurrent(max_visits, |id| async move {
             let nsqd = join_host_port(&id.broadcast_address, id.tcp_port);
@@ -66,7 +69,7 @@ impl<E: Environment> Visits<E> {
         registry: &impl LoadedRegistry,
         id: ProducerId,
     ) -> Result<bool, NsqdError> {
-        let (environment, (member, _)) = (&self.environment, registry.member_and_time());
+        let (environment, member) = (&self.environment, registry.member());
         // The repair deals with an nsqd that has connected.
         if environment.read_owner(|owner, _| owner.last_ping(&id).is_some()) {
             return Ok(false);
@@ -83,7 +86,7 @@ impl<E: Environment> Visits<E> {
             .connect_beside(&target, check.other_nsqd_at_source.as_ref())
             .await?;
         // Before the request, so that a slow response cannot make the connection look older than the process.
-        let (_, now) = registry.member_and_time();
+        let now = registry.now();
         if !check.has_restarted(environment.uptime(&client, NO_TOPIC).await?, now) {
             return Ok(false);
         }
@@ -94,8 +97,7 @@ impl<E: Environment> Visits<E> {
         })
         .await;
         if is_emptied {
-            let (_, now) = registry.member_and_time();
-            environment.unlist_emptied(nsqd.id.clone(), check.last_connected_at, now);
+            environment.unlist_emptied(nsqd.id.clone(), check.last_connected_at, registry.now());
         }
         Ok(is_emptied)
     }
@@ -107,7 +109,7 @@ async fn has_durable_channel(
     id: &ProducerId,
     matches: impl Fn(&str, &str) -> bool,
 ) -> bool {
-    let ((member, _), mut search) = (registry.member_and_time(), ChannelSearch::default());
+    let (member, mut search) = (registry.member(), ChannelSearch::default());
     loop {
         if let Some(is_found) = registry.read(|db| search.step(member, id, db, &matches)) {
             return is_found;

@@ -85,8 +85,12 @@ impl LoadedRegistry for NodeHandle {
         NodeHandle::read(self, query)
     }
 
-    fn member_and_time(&self) -> (MemberId, UnixMillis) {
-        (self.member_id(), self.now())
+    fn member(&self) -> MemberId {
+        self.member_id()
+    }
+
+    fn now(&self) -> UnixMillis {
+        NodeHandle::now(self)
     }
 }
 
@@ -106,7 +110,7 @@ impl Environment for LiveEnvironment {
     }
 
     fn member_and_time(&self) -> Option<(MemberId, UnixMillis)> {
-        self.node().map(|node| node.member_and_time())
+        self.node().map(|node| (node.member_id(), node.now()))
     }
 
     fn members(&self) -> Vec<MemberStatus> {

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_confirmed_only_if_it_is_gone_and_its_nsqd_is_not_draining() {
+    fn a_deletion_is_confirmed_only_if_the_channel_is_gone_and_its_nsqd_is_not_draining() {
         let check = |received_before| DeletionCheck {
             channels: BTreeSet::from(["old".into()]),
             received_before,

@@ -1,7 +1,8 @@
-//! Runs the repairs of three members against simulated nsqds, on a simulated clock.
+//! Runs the visits of three members against simulated nsqds, on a simulated clock.
 //!
-//! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects a repair to both. `world`
-//! drives them all. `adoptions`, `emptied`, `histories`, `pauses`, `processes` and `member_deletions` check properties of seeded histories, and `scripts` and `adoption_scripts` have single situations.
+//! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects the visits to
+//! both. `world` drives them all. `scripts` and `adoption_scripts` have single situations, and the other files check
+//! properties of seeded histories.
 
 mod adoption_scripts;
 mod adoptions;

@@ -1,6 +1,6 @@
 //! Checks that a member deletes a name only for one of its two reasons, and that it does so in a healthy cluster.
 //!
-//! The nsqds here have no messages, so their statistics only say which names they have. The simulation of repairs has nsqds
+//! The nsqds here have no messages, so their statistics only say which names they have. The simulation of visits has nsqds
 //! that drain, exit slowly, or reorder their notifications.
 
 use raftlookupd_storage::event::Proposal;
@@ -205,14 +205,14 @@ impl World {
 
     /// Checks that the registry has forgotten the channels that no nsqd has, at the end of a history without faults.
     pub fn check_member_deletions_are_done(&mut self) {
-        let is_left_over = |name: &Name| {
+        let is_undeleted = |name: &Name| {
             let is_confirmed = |node: usize| self.checker.evidence[node].is_confirmed[name.0];
             self.is_listed(*name)
                 && (0..MEMBER_COUNT).any(is_confirmed)
                 && (0..NSQD_COUNT).all(|nsqd| !self.nsqds[nsqd].names.contains(name))
         };
-        if let Some(name) = Name::all().find(is_left_over) {
-            self.report_violation("left over", format!("{name:?}"));
+        if let Some(name) = Name::all().find(is_undeleted) {
+            self.report_violation("not deleted", format!("{name:?}"));
         }
     }
 }

@@ -125,7 +125,7 @@ impl Owner {
                 has_deletions,
                 started: self.start_sample(db),
                 committed_at: None,
-                is_pending: false,
+                is_served_as_pending: false,
             });
         }
         builder.events

@@ -33,7 +33,7 @@ impl Owner {
         // The snapshot does not show whether an orphan was deleted.
         self.outage.orphans.clear();
         // The index is built anew, because only the closed sessions are left.
-        *self.outage.pending.edit() = PendingProducers::default();
+        *self.outage.pending_producers.edit() = PendingProducers::default();
         for id in Vec::from_iter(self.outage.closed_sessions.keys().cloned()) {
             self.set_removals_pending(&id);
         }
@@ -95,7 +95,7 @@ impl Owner {
         if self.producers.contains_key(id) {
             self.reindex_pending(id);
         } else {
-            self.outage.pending.edit().remove(id);
+            self.outage.pending_producers.edit().remove(id);
         }
     }
 

@@ -188,7 +188,7 @@ impl Owner {
             return true;
         }
         // The nsqd has closed its last session here, and this incarnation or an earlier one could not commit that in time.
-        self.outage.pending.has_removals(id)
+        self.outage.pending_producers.has_removals(id)
             && self
                 .producers
                 .get(id)
@@ -208,7 +208,7 @@ impl Owner {
         has_quorum: bool,
     ) -> bool {
         let was_unregistered = self.was_unregistered_in_outage(id, topic, db);
-        if has_quorum && !was_unregistered && !self.outage.pending.has_removals(id) {
+        if has_quorum && !was_unregistered && !self.outage.pending_producers.has_removals(id) {
             return false;
         }
         let is_unregistered = was_unregistered
@@ -232,7 +232,7 @@ impl Owner {
     /// Whether an nsqd with a session has closed all earlier ones, and this member could not commit that in time. The
     /// registry then lists it for the topics of those sessions.
     pub(in crate::nsqd::owner) fn has_reconnected_before_commit(&self, id: &ProducerId) -> bool {
-        self.outage.pending.has_removals(id)
+        self.outage.pending_producers.has_removals(id)
             && self
                 .producers
                 .get(id)

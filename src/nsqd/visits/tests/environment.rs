@@ -1,4 +1,4 @@
-//! Connects the repair of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
+//! Connects the visits of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,8 +40,12 @@ impl LoadedRegistry for SimulatedEnvironment {
         self.read_registry(query).unwrap()
     }
 
-    fn member_and_time(&self) -> (MemberId, UnixMillis) {
-        Environment::member_and_time(self).unwrap()
+    fn member(&self) -> MemberId {
+        self.member_and_time().unwrap().0
+    }
+
+    fn now(&self) -> UnixMillis {
+        self.member_and_time().unwrap().1
     }
 }
 
