@@ -27,6 +27,19 @@ fn a_cpu_profile_names_the_busy_functions() {
 }
 
 #[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn the_profiling_allocator_has_a_thread_that_returns_freed_memory() {
+    let cluster = Cluster::start(1, &[]);
+    let threads = format!("/proc/{}/task", cluster.members[0].pid().unwrap());
+    wait_until("jemalloc's thread runs", || {
+        std::fs::read_dir(&threads).unwrap().any(|thread| {
+            let name = std::fs::read_to_string(thread.unwrap().path().join("comm"));
+            name.is_ok_and(|name| name.starts_with("jemalloc_bg"))
+        })
+    });
+}
+
+#[test]
 fn a_cpu_profile_ends_when_its_client_disconnects() {
     let cluster = Cluster::start(1, &[]);
     let port = cluster.members[0].http_port;
