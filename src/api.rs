@@ -170,7 +170,6 @@ pub struct RegisteredNsqd<S: Default = String> {
     pub absent_members: Vec<S>,
     /// If the nsqd got its newest member 40 seconds or more after all its others had become away, as by an adoption: the
     /// names of those others.
-    #[serde(default)]
     pub adopted_from: Vec<S>,
     /// Whether lookups omit the nsqd, because it sends no PINGs, its members have been away for too long, or it has
     /// left the member that had adopted it.
@@ -759,7 +758,6 @@ pub struct ClusterStatus {
     pub stranded_nsqds: StrandedNsqds,
     /// The nsqds that got their only working member 40 seconds or more after all their others had become away, as by an
     /// adoption or a slow failover.
-    #[serde(default)]
     pub adopted_nsqds: NsqdGroup,
 }
 

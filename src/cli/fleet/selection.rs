@@ -79,7 +79,7 @@ mod tests {
     fn nsqd(fields: serde_json::Value) -> RegisteredNsqd {
         let mut nsqd = json!({
             "broadcast_address": "h", "tcp_port": 1, "http_port": 2, "members": ["a"], "connections": [],
-            "absent_members": [], "hidden": false, "remote_addresses": [], "pending": false, "pending_topics": [],
+            "absent_members": [], "adopted_from": [], "hidden": false, "remote_addresses": [], "pending": false, "pending_topics": [],
         });
         nsqd.as_object_mut()
             .unwrap()

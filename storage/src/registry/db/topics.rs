@@ -47,8 +47,7 @@ fn report_deletion(
     holders: Vec<ProducerId>,
     change_set: &mut ChangeSet,
 ) {
-    // A member's deletion takes nothing from the sessions. If a leader of 0.18.0 has let it remove a claim, the owner's
-    // periodic audit records that claim again.
+    // A member's deletion takes nothing from the sessions.
     if !source.is_by_member() {
         source.notify(change_set, || Notification::Deleted {
             topic: topic.into(),
