@@ -17,6 +17,14 @@ fn links_have_targets() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
+/// The archive and the release notes have the changelog without the manual.
+#[test]
+fn the_changelog_links_to_no_other_page() {
+    let mut links = parse_page("CHANGELOG.md").links;
+    links.retain(|(_, link)| !link.starts_with('#'));
+    assert!(links.is_empty(), "{links:?}");
+}
+
 #[test]
 fn each_alert_names_its_own_runbook() {
     let rules = read_repo_file("deploy/prometheus/alerts.yml");
