@@ -364,3 +364,21 @@ impl Owner {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_use_cancels_the_due_deletions_of_its_channel_and_topic_and_no_other() {
+        let name = |channel: Option<&str>| (Arc::from("orders"), channel.map(Arc::from));
+        for is_new_use in [false, true] {
+            let mut deletions = MemberDeletions::default();
+            for channel in [None, Some("audit"), Some("billing")] {
+                deletions.set_due(name(channel), None);
+            }
+            deletions.cancel(&name(Some("audit")), is_new_use);
+            assert!(deletions.due.keys().eq([&name(Some("billing"))]));
+        }
+    }
+}

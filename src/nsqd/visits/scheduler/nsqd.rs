@@ -612,3 +612,56 @@ impl Nsqd {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connected_nsqd() -> Nsqd {
+        let target = Target {
+            nsqd: crate::api::Producer::default(),
+            destination: None,
+            is_for_adoption: false,
+        };
+        Nsqd::new(Time::ZERO, true, target)
+    }
+
+    #[test]
+    fn a_gap_that_visits_have_found_closed_is_due_again_only_if_it_grows() {
+        let (mut nsqd, topic) = (connected_nsqd(), Arc::<str>::from("orders"));
+        let gaps = |channels: &[&str]| {
+            BTreeMap::from([(
+                topic.clone(),
+                channels.iter().copied().map(Arc::from).collect(),
+            )])
+        };
+        let mut now = Time::ZERO;
+        nsqd.set_gaps(now, Some(&gaps(&["audit"])));
+        for _ in 0..2 {
+            now += GAP_DELAY + POSTPONE_DELAY;
+            let task = nsqd.task(now, &topic, true).unwrap();
+            nsqd.finish_task(now, &task, TaskResult::Done);
+        }
+        for (channels, is_due) in [(&["audit"][..], false), (&["audit", "billing"], true)] {
+            nsqd.set_gaps(now, Some(&gaps(channels)));
+            now += GAP_DELAY + POSTPONE_DELAY;
+            assert_eq!(
+                nsqd.task(now, &topic, true).is_some(),
+                is_due,
+                "{channels:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_note_outlasts_a_successful_retry_for_as_long_as_an_earlier_pause_may_arrive() {
+        let (mut nsqd, topic) = (connected_nsqd(), Arc::<str>::from("orders"));
+        nsqd.note_pause(Time::ZERO, &topic, false);
+        nsqd.record_pause(Time::ZERO, &topic, PauseState::MayArriveLate);
+        for (now, is_kept) in [(LATE_PAUSE_TIMEOUT / 2, true), (LATE_PAUSE_TIMEOUT, false)] {
+            nsqd.note_pause(now, &topic, false);
+            nsqd.record_pause(now, &topic, PauseState::None);
+            assert_eq!(nsqd.has_pause_note(&topic), is_kept, "{now:?}");
+        }
+    }
+}

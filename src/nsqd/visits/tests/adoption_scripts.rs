@@ -161,6 +161,30 @@ async fn an_adopter_leaves_an_address_that_the_operator_has_chosen_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_configured_address_stays_although_the_nsqd_connects_to_it_during_an_offer() {
+    for member in 1..MEMBERS {
+        let (world, configured) = (start_world(0), [0, member].map(v1_address));
+        add_nsqd(&world, &configured[..1]);
+        world.state().nsqds[NSQD].unreachable = (1..MEMBERS).flat_map(addresses_of).collect();
+        world.state().nsqds[NSQD].set_lookupds(&configured);
+        world.run_for(5_000).await;
+        world.restart_member(0, Duration::from_secs(100)).await;
+        for _ in 0..600 {
+            world.run_for(100).await;
+            if count_requests(&world, NSQD, "get lookupds") > 0 {
+                break;
+            }
+        }
+        world.run_for(500).await;
+        world.state().nsqds[NSQD].unreachable.remove(&configured[1]);
+        world.connect_to(NSQD, member);
+        world.run_for(150_000).await;
+        assert_eq!(lookupds(&world), configured);
+        world.end();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_updated_nsqd_is_adopted_again_after_its_restart() {
     let (world, adopter) = adopt_nsqd().await;
     world.state().nsqds[NSQD].set_lookupds(&[0, adopter, MEMBERS - adopter].map(v1_address));

@@ -15,6 +15,9 @@ use super::world::{State, World};
 const CHANNEL: &str = "audit";
 const OTHER_CHANNEL: &str = "archive";
 
+/// Its consumer has kept up.
+const EMPTY_CHANNEL: &str = "search";
+
 /// Two intervals between PINGs, the check for a drain, and the commit.
 const DELETION_TIMEOUT_MS: u64 = 45_000;
 
@@ -113,7 +116,7 @@ fn a_channel_goes_if_and_only_if_it_was_deleted_for_good() {
             timeout_ms += SLOW_VISITS_MS;
             world.state().nsqds[nsqd].fault = Fault::IsSlow;
         }
-        unregister_channel(&world, nsqd, cause, &mut random);
+        unregister_channel(&world, nsqd, cause, seed as usize / CAUSES.len());
         let mut request = cause.racing_request();
         for _ in 0..timeout_ms / 100 {
             world.run_for(100).await;
@@ -136,28 +139,26 @@ fn a_channel_goes_if_and_only_if_it_was_deleted_for_good() {
     });
 }
 
-/// Starts an nsqd with both channels, which is connected to the first member, and perhaps to others.
+/// Starts an nsqd with the three channels, which is connected to the first member, and perhaps to others.
 async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
     world.state().has_publishers = cause != Cause::QuietDeletion;
     let nsqd = world.add_nsqd(Fault::None);
-    world.state().nsqds[nsqd].create_topic(&cause.topic(), &[CHANNEL, OTHER_CHANNEL]);
+    world.state().nsqds[nsqd]
+        .create_topic(&cause.topic(), &[CHANNEL, OTHER_CHANNEL, EMPTY_CHANNEL]);
     (0..=random.index(MEMBERS)).for_each(|member| world.connect_to(nsqd, member));
     world.run_for(random.between(1_000, 16_000)).await;
     nsqd
 }
 
-fn unregister_channel(world: &World, nsqd: usize, cause: Cause, random: &mut Random) {
+/// `round` counts the earlier histories with this cause, so that few seeds cover each kind of backlog.
+fn unregister_channel(world: &World, nsqd: usize, cause: Cause, round: usize) {
     let (nsqd, topic) = (&mut world.state().nsqds[nsqd], cause.topic());
     nsqd.is_draining = cause == Cause::Drain;
+    let channels = &mut nsqd.topics.get_mut(&topic).unwrap().channels;
+    channels.get_mut(EMPTY_CHANNEL).unwrap().depth = 0;
     // Consumers may have taken the other channel's backlog, without having finished it.
-    let other = nsqd
-        .topics
-        .get_mut(&topic)
-        .unwrap()
-        .channels
-        .get_mut(OTHER_CHANNEL)
-        .unwrap();
-    match random.index(3) {
+    let other = channels.get_mut(OTHER_CHANNEL).unwrap();
+    match round % 3 {
         0 => other.in_flight = std::mem::take(&mut other.depth),
         1 => other.deferred = std::mem::take(&mut other.depth),
         _ => {}
