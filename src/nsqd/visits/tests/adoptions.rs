@@ -141,6 +141,23 @@ impl Watched {
         }
     }
 
+    /// Only an adopter knows of its offer until the registry has the session. If it is killed in between, the nsqd looks as if
+    /// an operator had added that address, which is an accepted limit.
+    fn on_kill(&mut self, world: &World, member: usize) {
+        let state = world.state();
+        let mut adders = state.nsqds[self.index].added_lookupds.values();
+        if member != self.member
+            && adders.any(|adder| *adder == member)
+            && !state
+                .cluster
+                .log
+                .registry
+                .was_adopted(&producer_id(self.index))
+        {
+            self.known_at = None;
+        }
+    }
+
     async fn disturb(&mut self, world: &World, random: &mut Random) {
         let index = self.index;
         self.missed_offers += u32::from(!has_member(world, index));
@@ -265,6 +282,9 @@ impl History {
             nsqd.on_failure(&self.world, member);
         }
         if is_killed {
+            for nsqd in &mut self.watched {
+                nsqd.on_kill(&self.world, member);
+            }
             self.world
                 .restart_member(member, Duration::from_secs(seconds))
                 .await;
