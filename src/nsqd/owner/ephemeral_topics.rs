@@ -62,10 +62,10 @@ impl Owner {
         for entry in Vec::from_iter(page.cloned()) {
             let (id, topic) = &entry;
             // A late release ends the topic once more, although another member has created its channels again.
-            let is_undecided = self
-                .producers
-                .get(id)
-                .is_some_and(|producer| producer.undecided.releases_topic(topic));
+            let is_undecided = self.producers.get(id).is_some_and(|producer| {
+                let is_queued = producer.names.has_unregistered(&(topic.clone(), None));
+                is_queued || producer.undecided.releases_topic(topic)
+            });
             if !is_undecided && !db.has_any_claim(id, topic) {
                 lacked.topics.remove(&entry);
             }
