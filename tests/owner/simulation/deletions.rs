@@ -46,9 +46,9 @@ impl World {
             let responds = node.is_reachable()
                 && node.member.stage == BatcherStage::Live
                 && node.read_only_until <= self.now;
-            let healthy_since = node
-                .healthy_since
-                .map(|since| since.max(node.impaired_until()));
+            // A lost batch also stalls a member. Its late registrations then outlast a deletion, which it repeats later.
+            let impaired_until = node.impaired_until().max(node.excuses.unavailable_at);
+            let healthy_since = node.healthy_since.map(|since| since.max(impaired_until));
             deletion.is_promised &=
                 responds && healthy_since.is_some_and(|since| since + CHECK_DELAY < self.now);
             deletion.is_promised &= !self.awaits_ping_to_restore(*index, name);

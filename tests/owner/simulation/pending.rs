@@ -34,6 +34,8 @@ pub struct Exemptions {
     pub remote_removal_at: Time,
     /// The leader may have expired an nsqd. That justifies nothing while its session here keeps sending PINGs.
     pub expiry_at: Time,
+    /// When it last refused a command at once, because it could not commit.
+    pub unavailable_at: Time,
     /// The sessions that the last snapshots closed are served until this time.
     pub closed_until: Time,
     /// When the member last answered a REGISTER of each name, since it started or installed a snapshot.
