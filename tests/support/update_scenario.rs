@@ -82,6 +82,7 @@ impl UpdateScenario {
             for list in [
                 "connections",
                 "absent_members",
+                "adopted_from",
                 "remote_addresses",
                 "pending_topics",
             ] {
