@@ -59,8 +59,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Shows which members each nsqd is connected to, and tells nsqds about new members
 ///
-/// An nsqd has a list of lookupds, and registers with each. One member is enough, because every member then lists
-/// the nsqd. With all members, it needs no adoption if one fails. An nsqd does not learn of members that were added later.
+/// An nsqd has a list of lookupds, and registers with each. Give it all members, so that it needs no adoption if one
+/// fails. An nsqd does not learn of members that were added later.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
