@@ -5,7 +5,8 @@ use std::time::Duration;
 use raftlookupd_test_kit::nsqd::Topic;
 
 use super::adoptions::{
-    FOREVER, add_nsqd, addresses_of, all_members, count_requests, has_member, reports, start_world,
+    LONG_OUTAGE, add_nsqd, addresses_of, all_members, count_requests, has_member, reports,
+    start_world,
 };
 use super::cluster::{MEMBERS, member_at, v1_address};
 use super::nsqd::{Fault, producer_id};
@@ -151,7 +152,7 @@ async fn an_adopter_leaves_an_address_that_the_operator_has_chosen_too() {
         world.run_for(OUTAGE_SECS * 1_000).await;
         assert_eq!(lookupds(&world), chosen);
         // The adoption has ended with its outage, so a stop during the next one raises no alert.
-        world.restart_member(0, FOREVER).await;
+        world.restart_member(0, LONG_OUTAGE).await;
         world.run_for(5_000).await;
         world.stop_nsqd(NSQD);
         world.run_for(2_000).await;
@@ -242,7 +243,7 @@ async fn a_member_that_fails_again_right_after_the_withdrawal_unlists_nobody() {
             break;
         }
     }
-    world.restart_member(0, FOREVER).await;
+    world.restart_member(0, LONG_OUTAGE).await;
     world.run_for(10_000).await;
     assert_eq!(report(&world), "listed");
     world.state().cluster.nodes[1].is_cut_off = true;
@@ -300,7 +301,7 @@ async fn an_nsqd_that_a_slow_load_balancer_has_moved_is_not_kept_when_it_stops()
         add_nsqd(&world, &["balancer:4160".into()]);
         world.connect_to(NSQD, 0);
         world.run_for(5_000).await;
-        world.restart_member(0, FOREVER).await;
+        world.restart_member(0, LONG_OUTAGE).await;
         world.run_for(70_000).await;
         assert_eq!(count_requests(&world, NSQD, "info") == 0, is_announced);
         world.connect_to(NSQD, 1);
@@ -387,7 +388,7 @@ async fn an_adopter_that_cannot_record_its_session_leaves_the_list_alone() {
 async fn a_member_that_may_be_a_copy_adopts_nothing() {
     let world = strand_nsqd().await;
     // Until its closes are committed, such a member has the original's nsqds.
-    world.state().cluster.commit_delay = FOREVER;
+    world.state().cluster.commit_delay = LONG_OUTAGE;
     for node in &mut world.state().cluster.nodes {
         node.member.owner.begin_at_new_address(Default::default());
     }

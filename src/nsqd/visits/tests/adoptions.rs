@@ -33,7 +33,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same if each of the repair's requests is slow.
 const SLOW_REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const FOREVER: Duration = Duration::from_secs(10_000);
+pub(super) const LONG_OUTAGE: Duration = Duration::from_secs(10_000);
 
 /// The first nsqds each have another member, and nothing ever happens to them.
 const QUIET_NSQDS: usize = MEMBERS;
