@@ -38,7 +38,8 @@ nsqlookupd:
   # The members create the channels that nsqds lack, for which they connect to the nsqds' HTTP ports. With false, the
   # channels of a starting nsqd can miss messages. See docs/repairs.md.
   repairChannels: true
-  # Behind a service mesh or a proxy: the networks of the nsqds' broadcast addresses, such as [10.244.0.0/16].
+  # The networks of the nsqds' broadcast addresses, such as [10.244.0.0/16]. The members need them to adopt or check a
+  # restarted pod, and for all repairs behind a service mesh or a proxy.
   repairAllow: []
 
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
