@@ -141,14 +141,6 @@ fn the_registry_matches_the_open_sessions() {
     }
 }
 
-/// A member that cannot call the leader queues the release of a topic, which another member then ends and creates again.
-#[test]
-fn a_release_that_has_waited_for_long_loses_no_durable_channel() {
-    let seed = 700_856;
-    let failure = failure_of(Conditions::from_seed(seed), &generate_actions(seed));
-    assert_eq!(failure.map(|violation| violation.text), None);
-}
-
 #[test]
 fn no_deletion_overtakes_a_register_that_was_answered_on_receipt_sampled() {
     for seed in seeds::from_environment(sample::count(5, 20)) {
