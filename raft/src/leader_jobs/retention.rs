@@ -45,8 +45,6 @@ impl RetentionTask {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
         let interval = tick_interval(self.retention);
-        self.proposer
-            .enable_event_timestamps(millis(self.retention));
         let mut last_scan: Option<Instant> = None;
         let mut was_paused = false;
         loop {

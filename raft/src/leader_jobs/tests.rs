@@ -25,13 +25,14 @@ use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
 const START_TIME: u64 = 1_000_000;
+const RETENTION: Duration = Duration::from_secs(100);
 
 fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<FakeLog>) {
     let (state, _) = empty_registry();
     let clock = Arc::new(ClusterClock::starting_at(START_TIME));
     let log = FakeLog::new(state.clone());
     let task = ExpiryTask {
-        proposer: Proposer::start(log.clone(), clock, tasks),
+        proposer: Proposer::start(log.clone(), clock, RETENTION, tasks),
         view: metrics.view(),
         state,
     };
@@ -46,7 +47,7 @@ fn retention_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (RetentionTask, A
         clock: Arc::new(ClusterClock::starting_at(START_TIME)),
         proposer: parts.proposer,
         reports: empty_reports(),
-        retention: Duration::from_secs(100),
+        retention: RETENTION,
     };
     (task, log)
 }
@@ -182,11 +183,9 @@ fn only_the_leader_expires_nsqds_and_it_waits_for_no_timer() {
                     sleep(EXPIRY_INTERVAL / 10).await;
                 }
                 let expired = if leader == 1 { SCAN_PAGE_ROWS + 1 } else { 0 };
-                assert_eq!(
-                    log.take_proposed().len(),
-                    expired,
-                    "{leader}, {is_away_first}"
-                );
+                let mut proposed = log.take_proposed();
+                proposed.retain(|event| !matches!(event, Event::ClockTick { .. }));
+                assert_eq!(proposed.len(), expired, "{leader}, {is_away_first}");
             }
         }
     });

@@ -5,8 +5,8 @@
 //! (thesis, 10.2.2). The batches that arrive while an entry is in flight form the next entry.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::consensus::registry_state::RegistryState;
 use crate::peer::message::{RemoteError, RpcResult};
 use crate::read::barrier::ReadIndexClient;
-use crate::read::clock::ClusterClock;
+use crate::read::clock::{ClusterClock, millis};
 use crate::tasks::Tasks;
 use crate::types::Raft;
 use crate::write::member_deletions::{LeaderState, withdraw_overtaken_deletions};
@@ -85,7 +85,7 @@ pub(crate) struct Proposer {
     in_flight_lock: tokio::sync::Mutex<()>,
     stats: ProposalStats,
     /// The retention that `ClockTick` events carry, in milliseconds.
-    retention_ms: OnceLock<u64>,
+    retention_ms: u64,
 }
 
 impl Proposer {
@@ -93,6 +93,7 @@ impl Proposer {
     pub(crate) fn start(
         log: impl EntryWriter,
         clock: Arc<ClusterClock>,
+        retention: Duration,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
         let proposer = Arc::new(Proposer {
@@ -102,7 +103,7 @@ impl Proposer {
             is_paused: AtomicBool::new(false),
             in_flight_lock: tokio::sync::Mutex::const_new(()),
             stats: ProposalStats::default(),
-            retention_ms: OnceLock::new(),
+            retention_ms: millis(retention),
         });
         tasks.spawn(proposer.clone().run(log));
         proposer
@@ -127,14 +128,13 @@ impl Proposer {
     pub(crate) async fn submit_leader_events(&self, mut events: Vec<Event>) -> RpcResult<()> {
         let needs_timestamp =
             |event: &Event| matches!(event, Event::RemoveMember { .. } | Event::Expire { .. });
-        if let Some(&retention_ms) = self.retention_ms.get()
-            && events.iter().any(needs_timestamp)
-        {
+        // The history dates these by the last `ClockTick` event, which may be a minute old, or as old as a restored backup.
+        if events.iter().any(needs_timestamp) {
             // Only the periodic `ClockTick` events know whether the elapsed time may count towards the retention.
             let tick = Event::ClockTick {
                 at: self.clock.now(),
                 max_elapsed_ms: 0,
-                retention_ms,
+                retention_ms: self.retention_ms,
             };
             events.insert(0, tick);
         }
@@ -147,12 +147,6 @@ impl Proposer {
     /// The time by which this leader dates its events.
     pub(crate) fn cluster_time(&self) -> UnixMillis {
         self.clock.now()
-    }
-
-    /// From now on, puts a `ClockTick` event before those of the leader's events that appear in the history. The
-    /// history dates them by the last `ClockTick` event, which may otherwise be a minute old.
-    pub(crate) fn enable_event_timestamps(&self, retention_ms: u64) {
-        self.retention_ms.get_or_init(|| retention_ms);
     }
 
     /// Rejects all batches until [`resume`](Self::resume), since another member is about to lead. The members will
@@ -458,6 +452,8 @@ impl ProposalStats {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::OnceLock;
+
     use raftlookupd_storage::event::Refusal;
     use tokio::sync::mpsc;
 
@@ -514,7 +510,7 @@ mod tests {
             let mut tasks = Tasks::default();
             let clock = Arc::new(ClusterClock::starting_at(0));
             Fixture {
-                proposer: Proposer::start(log, clock.clone(), &mut tasks),
+                proposer: Proposer::start(log, clock.clone(), Duration::ZERO, &mut tasks),
                 proposed,
                 leads,
                 clock,
