@@ -25,14 +25,14 @@ use crate::timing::EXPIRY_INTERVAL;
 use crate::write::proposer::Proposer;
 
 const START_TIME: u64 = 1_000_000;
-const RETENTION: Duration = Duration::from_secs(100);
+const RETENTION_PERIOD: Duration = Duration::from_secs(100);
 
 fn expiry_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (ExpiryTask, Arc<FakeLog>) {
     let (state, _) = empty_registry();
     let clock = Arc::new(ClusterClock::starting_at(START_TIME));
     let log = FakeLog::new(state.clone());
     let task = ExpiryTask {
-        proposer: Proposer::start(log.clone(), clock, RETENTION, tasks),
+        proposer: Proposer::start(log.clone(), clock, RETENTION_PERIOD, tasks),
         view: metrics.view(),
         state,
     };
@@ -47,7 +47,7 @@ fn retention_task(metrics: &FakeMetrics, tasks: &mut Tasks) -> (RetentionTask, A
         clock: Arc::new(ClusterClock::starting_at(START_TIME)),
         proposer: parts.proposer,
         reports: empty_reports(),
-        retention: RETENTION,
+        retention: RETENTION_PERIOD,
     };
     (task, log)
 }
