@@ -36,7 +36,8 @@ use workloads::{RegistrySize, Scenario, ScenarioContext};
 
 /// Benchmarks raftlookupd, and compares it with nsqlookupd and etcd.
 ///
-/// Runs the same workloads against each target in turn, and compares the results.
+/// Runs the same workloads against each target in turn, and compares the results. Each repetition begins with the next
+/// target.
 #[derive(Debug, Parser)]
 #[command(name = "raftlookupd-bench")]
 struct Args {
@@ -65,7 +66,8 @@ struct Args {
     /// List all workloads and exit
     #[arg(long)]
     list: bool,
-    /// Number of repetitions; the report shows median, minimum and maximum
+    /// Number of repetitions; the report shows median, minimum and maximum. With a multiple of the number of targets,
+    /// each target runs in each position equally often
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
     /// Duration of each measurement in seconds
@@ -180,7 +182,7 @@ async fn run_scenarios(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
     let mut failures = 0;
     for repetition in 1..=args.repeat {
         for scenario in scenarios {
-            for program in &args.start {
+            for program in run_order(&args.start, repetition) {
                 let mut workloads = scenario.workloads(program.kind);
                 workloads.retain(|workload| args.is_selected(workload));
                 if workloads.is_empty() || !scenario.is_possible_with(program) {
@@ -225,6 +227,13 @@ async fn run_scenarios(args: &Args, scenarios: &[Scenario<'_>]) -> Result<()> {
     }
 }
 
+/// Returns the targets in the order of a repetition, which counts from 1. A target's position can affect its figures,
+/// so each repetition begins with the next target.
+fn run_order<T>(targets: &[T], repetition: u32) -> impl Iterator<Item = &T> {
+    let rotated = targets.iter().cycle().skip(repetition as usize - 1);
+    rotated.take(targets.len())
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
@@ -234,6 +243,12 @@ mod tests {
     #[test]
     fn the_command_line_is_valid() {
         Args::command().debug_assert();
+    }
+
+    #[test]
+    fn each_repetition_begins_with_the_next_target() {
+        let orders = [1, 2, 3, 4].map(|it| String::from_iter(run_order(&['a', 'b', 'c'], it)));
+        assert_eq!(orders, ["abc", "bca", "cab", "abc"]);
     }
 
     #[test]
