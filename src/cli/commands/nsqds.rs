@@ -12,7 +12,7 @@
 mod check;
 mod plan;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -33,13 +33,13 @@ use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, select};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
-    OutputFormat, format_table, join_or, pluralize, print_note, print_result,
+    OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::lookupds::{AdditionError, LookupdRequests, add_lookupds};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
-use plan::{ListChange, NsqdState, PlanOptions, plan_changes};
+use plan::{KeepReason, ListChange, NsqdState, PlanOptions, plan_changes};
 
 /// How long an nsqd may take to register with a new member. It connects immediately, but queries its other lookupds
 /// first.
@@ -312,6 +312,50 @@ async fn verify_all(
     (verified, skipped)
 }
 
+/// Says which addresses stay although the user may expect them to be dropped, and how to drop them.
+fn describe_kept_addresses(verified: &[IdentifiedNsqd], options: PlanOptions<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut unknown = BTreeSet::new();
+    // A whole fleet can have the same nsqlookupd or load balancer, so such an address gets one line.
+    let mut accepting: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for IdentifiedNsqd { name, state, .. } in verified {
+        for entry in &state.lookupds {
+            let address = entry.address.as_str();
+            let reason = match options.reason_to_keep(entry, state) {
+                None => continue,
+                Some(KeepReason::AcceptsConnections) => {
+                    accepting.entry(address).or_default().push(name);
+                    continue;
+                }
+                Some(KeepReason::UnknownTarget) => {
+                    "this machine cannot tell which lookupd the nsqd reaches at that address"
+                }
+                Some(KeepReason::MayLeadToMember) => {
+                    "that address does not respond to this machine, but the nsqd may reach one of its members there"
+                }
+            };
+            lines.push(format!("{name} keeps {address}: {reason}"));
+            unknown.extend(entry.member.is_none().then_some(address));
+        }
+    }
+    for address in unknown {
+        let command = drop_command(address);
+        lines.push(format!("if {address} is gone, remove it with {command}"));
+    }
+    for (address, names) in accepting {
+        let verb = if names.len() == 1 { "keeps" } else { "keep" };
+        let names = join_some(&names, names.len());
+        lines.push(format!(
+            "{names} {verb} {address}: no member announces that address, but it accepts connections"
+        ));
+        // `--drop` would also hide the nsqds from an nsqlookupd that is still in use.
+        lines.push(format!(
+            "if {address} belongs to a removed member, run this command again once that member has exited"
+        ));
+    }
+    lines
+}
+
 /// The problems that changing the lists cannot fix.
 fn unfixable_problems(
     verified: &[IdentifiedNsqd],
@@ -322,7 +366,6 @@ fn unfixable_problems(
     for SkippedNsqd { nsqd, reason } in skipped {
         problems.push(format!("skipping {nsqd}: {reason}"));
     }
-    let mut kept = BTreeSet::new();
     for IdentifiedNsqd { name, state, .. } in verified {
         let listed = state.lookupds.iter().flat_map(|entry| &entry.member);
         for member in listed.filter(|member| !state.connected.contains(*member)) {
@@ -330,29 +373,8 @@ fn unfixable_problems(
                 "{name} has {member} in its list, but is not connected to it"
             ));
         }
-        let has_too_many = options
-            .members_per_nsqd
-            .is_some_and(|count| state.lookupds.len() > count);
-        for entry in state
-            .lookupds
-            .iter()
-            .filter(|entry| entry.is_uncertain && !options.is_named(entry))
-        {
-            if has_too_many || (options.drop_unreachable && entry.member.is_none()) {
-                problems.push(format!(
-                    "{name} keeps {}: this machine cannot tell which lookupd the nsqd reaches at that address",
-                    entry.address
-                ));
-                kept.extend(entry.member.is_none().then_some(&entry.address));
-            }
-        }
     }
-    for address in kept {
-        problems.push(format!(
-            "if {address} is gone, remove it with {}",
-            drop_command(address)
-        ));
-    }
+    problems.extend(describe_kept_addresses(verified, options));
     let entries = || verified.iter().flat_map(|nsqd| &nsqd.state.lookupds);
     for address in options.addresses_to_drop {
         if !entries().any(|entry| entry.address == *address) {

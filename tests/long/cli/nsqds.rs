@@ -124,15 +124,17 @@ fn the_checks_of_dropped_addresses_overlap() {
 }
 
 #[test]
-fn an_entry_with_an_uncertain_target_is_kept() {
+fn an_entry_that_responds_or_has_an_uncertain_target_is_kept_and_named() {
     let Some(program) = find_program("nsqd") else {
         return;
     };
     let (cluster, old) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
     let (member, old) = (&cluster.members[0], &old.members[0]);
     let directory = tempfile::tempdir().unwrap();
+    let other = Member::start_single(&[]);
     let kept = [
         format!("0.0.0.0:{}", old.tcp_port),
+        format!("127.0.0.1:{}", other.tcp_port),
         format!("127.0.0.1:{}", member.tcp_port),
     ];
     let gone = format!("127.0.0.1:{}", free_port());
@@ -147,10 +149,16 @@ fn an_entry_with_an_uncertain_target_is_kept() {
     let nsqd = NsqProcess::start(&program, flags);
     nsqd.create_channel("orders", "billing");
     let is_listed = |at: &Member| at.lookup("orders").is_some_and(|hosts| hosts.len() == 1);
-    wait_until("both list the nsqd", || is_listed(member) && is_listed(old));
+    wait_until("all list the nsqd", || {
+        [member, old, &other].into_iter().all(is_listed)
+    });
 
     let args = ["nsqds", "update", "--replace", "--yes"];
-    run_cli(&[member.http_port], &args).expect_stderr(0, &format!("keeps {}", kept[0]));
+    let stderr = run_cli(&[member.http_port], &args).expect_code(0).stderr;
+    assert_contains(&stderr, &format!("keeps {}: this machine", kept[0]));
+    assert_contains(&stderr, &format!("keeps {}: no member", kept[1]));
+    assert_eq!(stderr.matches(" keeps ").count(), 2, "{stderr}");
+    assert!(!stderr.contains(&format!("--drop={}", kept[1])), "{stderr}");
     assert_eq!(configured_lookupds(&nsqd), kept);
     assert!(is_listed(old));
 }

@@ -4,6 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cli::fleet::lookupds::{AssignableMembers, LookupdEntry, lacks_member};
 
+/// Why an entry stays in an nsqd's list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeepReason {
+    /// The command cannot tell which lookupd the nsqd reaches there.
+    UnknownTarget,
+    /// The address is unreachable from here, but the nsqd has a connection that matches none of its entries.
+    MayLeadToMember,
+    /// The address is no member's, but accepts connections. It can belong to an nsqlookupd, to a load balancer, or to a
+    /// removed member whose process has not exited yet.
+    AcceptsConnections,
+}
+
 /// The options of an update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanOptions<'a> {
@@ -17,8 +29,31 @@ pub(super) struct PlanOptions<'a> {
 
 impl PlanOptions<'_> {
     /// Whether the user has named this entry, and it may be dropped.
-    pub(super) fn is_named(&self, entry: &LookupdEntry) -> bool {
+    fn is_named(&self, entry: &LookupdEntry) -> bool {
         entry.member.is_none() && self.addresses_to_drop.contains(&entry.address)
+    }
+
+    /// Why this entry stays in the nsqd's list, if the user may expect it to be dropped.
+    pub(super) fn reason_to_keep(
+        &self,
+        entry: &LookupdEntry,
+        nsqd: &NsqdState,
+    ) -> Option<KeepReason> {
+        let has_too_many = self
+            .members_per_nsqd
+            .is_some_and(|count| nsqd.lookupds.len() > count);
+        let is_replace_candidate = self.drop_unreachable && entry.member.is_none();
+        if self.is_named(entry) {
+            None
+        } else if entry.is_uncertain {
+            (has_too_many || is_replace_candidate).then_some(KeepReason::UnknownTarget)
+        } else if !is_replace_candidate || nsqd.is_dead(entry) {
+            None
+        } else if entry.is_unreachable {
+            Some(KeepReason::MayLeadToMember)
+        } else {
+            Some(KeepReason::AcceptsConnections)
+        }
     }
 }
 
@@ -39,6 +74,12 @@ impl NsqdState {
 
     fn has_in_list(&self, member: &str) -> bool {
         self.entries_of(member).next().is_some()
+    }
+
+    /// Whether this entry leads nowhere, also for the nsqd.
+    fn is_dead(&self, entry: &LookupdEntry) -> bool {
+        // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
+        entry.is_unreachable && self.connected.iter().all(|name| self.has_in_list(name))
     }
 
     /// Whether the entries of this member are known well enough to be dropped.
@@ -139,14 +180,12 @@ fn change_for(chosen: &BTreeSet<&str>, nsqd: &NsqdState, options: PlanOptions<'_
     let missing = chosen
         .iter()
         .filter(|name| lacks_member(name, &nsqd.connected, &nsqd.lookupds));
-    // Unless every connection matches an entry, an address that is unreachable from here may work for the nsqd.
-    let all_connections_match = nsqd.connected.iter().all(|name| nsqd.has_in_list(name));
     let is_surplus = |entry: &&LookupdEntry| match &entry.member {
         _ if chosen.is_empty() => false,
         _ if options.is_named(entry) => true,
         _ if entry.is_uncertain => false,
         Some(member) => options.members_per_nsqd.is_some() && !chosen.contains(member.as_str()),
-        None => options.drop_unreachable && entry.is_unreachable && all_connections_match,
+        None => options.drop_unreachable && nsqd.is_dead(entry),
     };
     let surplus = nsqd.lookupds.iter().filter(is_surplus);
     ListChange {
@@ -230,6 +269,39 @@ mod tests {
             (entry.member, entry.is_unreachable) = (None, true);
         }
         assert_eq!(plan("ab", &[foreign], "", options(None, true)), [""]);
+    }
+
+    #[test]
+    fn each_foreign_address_is_either_dropped_or_kept_for_a_reason() {
+        let dead = nsqd(&["a", "X"]);
+        let mut alive = dead.clone();
+        alive.lookupds[1].is_unreachable = false;
+        let mut uncertain = alive.clone();
+        uncertain.lookupds[1].is_uncertain = true;
+        let mut with_unmatched_connection = dead.clone();
+        with_unmatched_connection.connected.insert("b".into());
+        let (add_only, replace) = (options(None, false), options(None, true));
+        let drop = PlanOptions {
+            addresses_to_drop: &[address("X")],
+            ..replace
+        };
+        for (nsqd, reason) in [
+            (dead, None),
+            (alive, Some(KeepReason::AcceptsConnections)),
+            (uncertain, Some(KeepReason::UnknownTarget)),
+            (with_unmatched_connection, Some(KeepReason::MayLeadToMember)),
+        ] {
+            let (member, foreign) = (&nsqd.lookupds[0], &nsqd.lookupds[1]);
+            assert_eq!(replace.reason_to_keep(foreign, &nsqd), reason, "{nsqd:?}");
+            let change = change_for(&BTreeSet::from(["a"]), &nsqd, replace);
+            assert_eq!(change.dropped.is_empty(), reason.is_some(), "{nsqd:?}");
+            assert_eq!(replace.reason_to_keep(member, &nsqd), None);
+            assert_eq!(add_only.reason_to_keep(foreign, &nsqd), None);
+            assert_eq!(drop.reason_to_keep(foreign, &nsqd), None);
+            // A limit on the members drops no foreign address, but an uncertain one may be a member's.
+            let limited = options(Some(1), false).reason_to_keep(foreign, &nsqd);
+            assert_eq!(limited, reason.filter(|_| foreign.is_uncertain), "{nsqd:?}");
+        }
     }
 
     #[test]
