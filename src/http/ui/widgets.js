@@ -114,9 +114,9 @@ export function strandedBanner(state) {
     warning(stranded.listed,
       `Consumers do not find such an nsqd's new topics, and it leaves all lookups after ${duration(stranded.timeout_ms)} without a member.`),
   ], adopted?.count > 0 && banner("warning",
-    headline(adopted, "connected to only one member, reached 40 seconds or more after the others had failed"),
+    headline(adopted, "connected to only one member, and that connection began 40 seconds or more after the nsqd's other members had failed"),
     "Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart. ",
-    "Unless it uses a load balancer, bring the other member back, or give the nsqd a --lookupd-tcp-address for each member."));
+    "Unless it uses a load balancer, bring its failed member back, or give the nsqd a --lookupd-tcp-address for each member."));
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */

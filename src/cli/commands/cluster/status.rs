@@ -400,9 +400,9 @@ fn describe_stranded(stranded: &StrandedNsqds, tries_adoptions: bool) -> String 
 
 fn describe_adopted(adopted: &NsqdGroup) -> Option<String> {
     Some(format!(
-        "warning: {} connected to only one member, reached 40 seconds or more after the others had failed\n  \
+        "warning: {} connected to only one member, and that connection began 40 seconds or more after the nsqd's other members had failed\n  \
          Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart.\n  \
-         Unless it uses a load balancer, bring the other member back, or give the nsqd a --lookupd-tcp-address for each member.\n",
+         Unless it uses a load balancer, bring its failed member back, or give the nsqd a --lookupd-tcp-address for each member.\n",
         subject_of(adopted)?
     ))
 }
