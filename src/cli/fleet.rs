@@ -39,6 +39,7 @@ use crate::cli::client::retry::{RETRY_TIMEOUT, retry};
 use crate::cli::output::progress::Progress;
 use crate::cli::output::{join_some, print_note};
 use crate::error::CliError;
+use crate::nsqd::client::identity::ExpectedProcess;
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::client::{NsqdClient, NsqdError};
@@ -159,7 +160,8 @@ impl<'a> Fleet<'a> {
 
     /// Connects to an nsqd's HTTP port, and verifies that this nsqd responds there.
     pub(super) async fn connect(&self, nsqd: &RegisteredNsqd) -> Result<NsqdClient, NsqdError> {
-        let connected = NsqdClient::connect(&nsqd.producer, &self.tls).await;
+        let connected =
+            NsqdClient::connect(&nsqd.producer, ExpectedProcess::Registered, &self.tls).await;
         connected.map_err(|error| error.with_tls_advice("--nsqd-ca-file and --nsqd-cert-file"))
     }
 

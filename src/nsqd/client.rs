@@ -3,10 +3,12 @@
 //! Anybody may have registered these addresses, so they are untrusted: requests carry no token, and are never sent to
 //! an address that serves cloud credentials.
 //!
-//! `json` limits the memory for parsing, `stats` parses an nsqd's statistics, `channels` creates channels without
-//! losing waiting messages, and `lookupds` adds lookupds without leaving an unreachable one behind.
+//! `identity` decides whether the expected nsqd responds, `json` limits the memory for parsing, and `stats` parses an nsqd's
+//! statistics. `channels` creates channels without losing waiting messages, and `lookupds` adds lookupds without leaving an
+//! unreachable one behind.
 
 pub(crate) mod channels;
+pub(crate) mod identity;
 mod json;
 pub(crate) mod lookupds;
 pub(crate) mod stats;
@@ -26,9 +28,10 @@ use tokio::time::timeout;
 use crate::api::Producer;
 use crate::http_client::dial::{Dialer, RESOLVE_TIMEOUT, resolve};
 use crate::http_client::{BufferedResponse, HttpClient, RequestError};
-use crate::net::address::{host_defect, is_loopback, join_host_port};
+use crate::net::address::{host_defect, join_host_port};
 use crate::text::escape::escape;
 use channels::TopicRequests;
+use identity::{AddressKind, ExpectedProcess, NsqdInfo};
 use lookupds::LookupdRequests;
 use stats::NsqdStats;
 
@@ -62,16 +65,6 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// The response of nsqd's /info.
-#[derive(Deserialize)]
-struct NsqdInfo {
-    version: String,
-    broadcast_address: String,
-    hostname: Option<String>,
-    tcp_port: i64,
-    start_time: Option<i64>,
-}
-
 /// An error response of nsqd.
 #[derive(Default, Deserialize)]
 struct Refusal {
@@ -96,6 +89,12 @@ pub(crate) enum NsqdError {
          if its machine was renamed, restart the nsqd"
     )]
     OtherHostname { registered: String, found: String },
+    /// The same for an nsqd without a session, which a restart would not give one.
+    #[error(
+        "the nsqd that responds there has the host name {found}, but has registered as {registered}, \
+         so it may belong to another installation"
+    )]
+    MayBeForeign { registered: String, found: String },
     #[error("it does not have the topic or channel")]
     NotFound,
     /// The request was not sent. Users know an nsqd by its TCP port, which may well be open, so the text has this port.
@@ -132,15 +131,6 @@ impl NsqdError {
     }
 }
 
-/// How the address at which an nsqd is expected is known.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddressKind {
-    /// The nsqd has announced it.
-    Broadcast,
-    /// The nsqd's connection comes from it. Behind NAT, it is a gateway, whose ports can lead to any nsqd.
-    Source,
-}
-
 /// A client of an nsqd that has responded as the one that has registered.
 #[derive(Clone)]
 pub(crate) struct NsqdClient {
@@ -156,11 +146,12 @@ impl NsqdClient {
     /// Connects to the address that an nsqd announces, and verifies that this nsqd responds there.
     pub(crate) async fn connect(
         nsqd: &Producer,
+        expected: ExpectedProcess,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         let addresses = resolve(&nsqd.broadcast_address, http_port(nsqd), RESOLVE_TIMEOUT).await;
         let addresses = addresses.map_err(|error| error.to_string())?;
-        NsqdClient::connect_to_any(&addresses, AddressKind::Broadcast, nsqd, tls).await
+        NsqdClient::connect_to_any(&addresses, AddressKind::Broadcast, nsqd, expected, tls).await
     }
 
     /// Connects to the first of these addresses at which this nsqd responds.
@@ -168,10 +159,11 @@ impl NsqdClient {
         addresses: &[SocketAddr],
         kind: AddressKind,
         nsqd: &Producer,
+        expected: ExpectedProcess,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         try_addresses(addresses, |address| {
-            NsqdClient::connect_at(address, kind, nsqd, tls)
+            NsqdClient::connect_at(address, kind, nsqd, expected, tls)
         })
         .await
     }
@@ -180,6 +172,7 @@ impl NsqdClient {
         address: SocketAddr,
         kind: AddressKind,
         nsqd: &Producer,
+        expected: ExpectedProcess,
         tls: &ClientConfig,
     ) -> Result<NsqdClient, NsqdError> {
         let mut client = NsqdClient::new(address, base_url("http", nsqd, address), tls);
@@ -192,9 +185,13 @@ impl NsqdClient {
             }
             info => info,
         };
-        let info = info?;
+        let mut info = info?;
+        // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
+        if let Ok(announced @ 1..) = client.get(BROADCAST_TCP_PORT_PATH).await {
+            info.tcp_port = announced;
+        }
+        info.check_identity(nsqd, expected, address.ip(), kind)?;
         client.start_time = info.start_time;
-        client.verify(info, kind, nsqd).await?;
         Ok(client)
     }
 
@@ -232,45 +229,9 @@ impl NsqdClient {
         })
     }
 
-    async fn verify(
-        &self,
-        mut info: NsqdInfo,
-        kind: AddressKind,
-        nsqd: &Producer,
-    ) -> Result<(), NsqdError> {
-        // /info has the port that nsqd listens on. Versions before 1.2.1 cannot announce another one.
-        if let Ok(announced @ 1..) = self.get(BROADCAST_TCP_PORT_PATH).await {
-            info.tcp_port = announced;
-        }
-        let announced = join_host_port(&info.broadcast_address, info.tcp_port);
-        // An IDENTIFY always has a version. Without one, the caller accepts any.
-        let is_other_version = !nsqd.version.is_empty() && info.version != nsqd.version;
-        if announced != nsqd.address() || is_other_version {
-            let (version, announced) = (quotable(&info.version), quotable(&announced));
-            return Err(NsqdError::OtherNsqd(format!(
-                "another nsqd {version}, which announces {announced}"
-            )));
-        }
-        // Two sites can announce the same names behind one gateway, and every machine has the loopback addresses. At other
-        // addresses, the host name is not compared, because it changes if a running nsqd's machine is renamed.
-        let may_be_other_machine =
-            (kind == AddressKind::Source || is_loopback(self.address.ip())) && !self.is_local(nsqd);
-        match info.hostname {
-            Some(found) if may_be_other_machine && found != nsqd.hostname => {
-                Err(NsqdError::OtherHostname {
-                    registered: quotable(&nsqd.hostname),
-                    found: quotable(&found),
-                })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether the nsqd runs on this machine. A container's port can be published on loopback, but its own connections
-    /// then come from another address.
+    /// Whether the nsqd runs on this machine.
     pub(crate) fn is_local(&self, nsqd: &Producer) -> bool {
-        let origin = nsqd.remote_address.parse::<SocketAddr>();
-        is_loopback(self.address.ip()) && origin.is_ok_and(|origin| is_loopback(origin.ip()))
+        identity::is_local(nsqd, self.ip())
     }
 
     /// A copy that shares no connection. A command that keeps a client for each nsqd would run out of files.
@@ -785,9 +746,15 @@ mod tests {
         ca: Option<&str>,
     ) -> Option<NsqdError> {
         let tls = crate::security::tls::cli_client_config(ca.map(str::as_bytes), None).unwrap();
-        NsqdClient::connect_to_any(&[address], AddressKind::Broadcast, nsqd, &tls)
-            .await
-            .err()
+        NsqdClient::connect_to_any(
+            &[address],
+            AddressKind::Broadcast,
+            nsqd,
+            ExpectedProcess::Registered,
+            &tls,
+        )
+        .await
+        .err()
     }
 
     #[tokio::test]
@@ -802,38 +769,6 @@ mod tests {
         // The kernel would connect this address to the same listener.
         let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
         assert!(connect_error(unspecified, &nsqd, None).await.is_some());
-    }
-
-    #[tokio::test]
-    async fn the_host_name_is_compared_wherever_another_machine_may_respond() {
-        use AddressKind::{Broadcast, Source};
-        let tls = crate::security::tls::cli_client_config(None, None).unwrap();
-        // The request for the announced port goes to this server, so nothing is sent to the address.
-        let server = serve("404 Not Found", "", None).await;
-        for (kind, address, source, hostname, is_accepted) in [
-            (Source, "192.0.2.1:1", "192.0.2.1:2", "h1", true),
-            (Source, "192.0.2.1:1", "192.0.2.1:2", "h2", false),
-            (Broadcast, "192.0.2.1:1", "192.0.2.1:2", "h2", true),
-            (Broadcast, "127.0.0.1:1", "192.0.2.1:2", "h2", false),
-            (Source, "127.0.0.1:1", "127.0.0.1:2", "h2", true),
-        ] {
-            let client = NsqdClient {
-                address: address.parse().unwrap(),
-                ..NsqdClient::new(server, format!("http://{server}"), &tls)
-            };
-            let nsqd = Producer {
-                remote_address: source.into(),
-                hostname: hostname.into(),
-                ..registered_nsqd()
-            };
-            let info = serde_json::from_str(INFO).unwrap();
-            let result = client.verify(info, kind, &nsqd).await;
-            assert_eq!(result.is_ok(), is_accepted, "{kind:?} {address} {hostname}");
-            if let Err(error) = result.map_err(|error| error.to_string()) {
-                let parts = ["host name h1", "as h2", "restart the nsqd"];
-                assert!(parts.iter().all(|part| error.contains(part)), "{error}");
-            }
-        }
     }
 
     #[tokio::test]

@@ -36,6 +36,7 @@ use crate::cli::output::{
     OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
 };
 use crate::error::{CliError, FailureKind};
+use crate::nsqd::client::identity::ExpectedProcess;
 use crate::nsqd::client::lookupds::{AdditionError, LookupdRequests, add_lookupds};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
@@ -283,7 +284,7 @@ async fn verify_all(
             reason: error.to_string(),
         };
         // An nsqd without a connection is visited too, because it needs the update most.
-        let client = NsqdClient::connect(&nsqd.producer, &fleet.tls)
+        let client = NsqdClient::connect(&nsqd.producer, ExpectedProcess::Registered, &fleet.tls)
             .await
             .map_err(skip)?;
         let lookupds = classifier

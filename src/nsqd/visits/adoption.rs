@@ -14,8 +14,8 @@
 //!
 //! # Invariants
 //! - A member adds its address only while none of the nsqd's members is present, and never while it may run on a copy.
-//! - It changes only a list that names an absent member. So it bypasses no load balancer, and leaves the nsqds of another
-//!   installation alone.
+//! - It changes only an nsqd that has the recorded host name, and whose list names an absent member. So it bypasses no load
+//!   balancer, and leaves the nsqds of another installation alone.
 //! - It removes nothing but the address that it has added to that very process, and that never unlists the nsqd.
 
 mod addresses;

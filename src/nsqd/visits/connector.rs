@@ -15,7 +15,8 @@ use super::scheduler::Target;
 use crate::api::Producer;
 use crate::http_client::dial::{ResolveError, resolve};
 use crate::net::address::{is_loopback, join_host_port};
-use crate::nsqd::client::{AddressKind, NsqdClient, NsqdError, STEP_TIMEOUT, http_port};
+use crate::nsqd::client::identity::{AddressKind, ExpectedProcess};
+use crate::nsqd::client::{NsqdClient, NsqdError, STEP_TIMEOUT, http_port};
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::EMPTY_REGISTRY;
 use route::{Route, RouteFacts, choose_route, fallback_addresses};
@@ -81,11 +82,11 @@ impl NsqdConnector {
             allowed: self.allowed.as_ref(),
         };
         let source_error = match choose_route(&facts, is_this_machine) {
-            Route::Broadcast(ips) => return self.connect_to_broadcast_address(&ips, nsqd).await,
-            Route::Source => match self.connect_to_source(source, nsqd).await {
+            Route::Broadcast(ips) => return self.connect_to_broadcast_address(&ips, target).await,
+            Route::Source => match self.connect_to_source(source, target).await {
                 Ok(client) => return Ok(client),
                 // The address works, so advice about other addresses would mislead.
-                Err(error @ NsqdError::OtherHostname { .. }) => {
+                Err(error @ (NsqdError::OtherHostname { .. } | NsqdError::MayBeForeign { .. })) => {
                     return Err(format!("at {source}, from which it connects: {error}").into());
                 }
                 Err(error) => error,
@@ -95,8 +96,8 @@ impl NsqdConnector {
                 other_nsqd.as_deref().unwrap_or_default()
             )),
         };
-        // Without a resolved name, advice about the broadcast address is a guess. Only a repair cannot wait for that.
-        if target.is_for_adoption
+        // Without a resolved name, advice about the broadcast address is a guess. Only an adoption can wait for that.
+        if target.expected == ExpectedProcess::SameHostname
             && other_nsqd.is_none()
             && !self.has_other_address(nsqd, source).await
         {
@@ -116,7 +117,7 @@ impl NsqdConnector {
         let connected = if fallback.is_empty() {
             Err(self.why_not_broadcast_address(resolved.err()).into())
         } else {
-            self.connect_to_broadcast_address(&fallback, nsqd).await
+            self.connect_to_broadcast_address(&fallback, target).await
         };
         connected.map_err(|error| {
             format!("at {source}, from which it connects: {source_error}; {error}").into()
@@ -126,14 +127,14 @@ impl NsqdConnector {
     async fn connect_to_source(
         &self,
         source: IpAddr,
-        nsqd: &Producer,
+        target: &Target,
     ) -> Result<NsqdClient, NsqdError> {
         let addresses = [source];
-        let connect = |kind| self.connect_to_any(&addresses, kind, nsqd);
+        let connect = |kind| self.connect_to_any(&addresses, kind, target);
         let connected = connect(AddressKind::Source).await;
         // The name is resolved only now, because a slow resolver must not delay the usual visit.
         if matches!(connected, Err(NsqdError::OtherHostname { .. }))
-            && let Ok(resolved) = self.resolve(&nsqd.broadcast_address).await
+            && let Ok(resolved) = self.resolve(&target.nsqd.broadcast_address).await
             && resolved.iter().any(|ip| ip.to_canonical() == source)
         {
             // Consumers reach that same nsqd, so its machine has merely been renamed.
@@ -159,9 +160,11 @@ impl NsqdConnector {
     async fn connect_to_broadcast_address(
         &self,
         ips: &[IpAddr],
-        nsqd: &Producer,
+        target: &Target,
     ) -> Result<NsqdClient, NsqdError> {
-        let connected = self.connect_to_any(ips, AddressKind::Broadcast, nsqd).await;
+        let connected = self
+            .connect_to_any(ips, AddressKind::Broadcast, target)
+            .await;
         connected.map_err(|error| {
             // The name may resolve differently here than the operator expects.
             let ips = Vec::from_iter(ips.iter().map(IpAddr::to_string)).join(", ");
@@ -187,11 +190,13 @@ impl NsqdConnector {
         &self,
         ips: &[IpAddr],
         kind: AddressKind,
-        nsqd: &Producer,
+        target: &Target,
     ) -> Result<NsqdClient, NsqdError> {
+        let nsqd = &target.nsqd;
         let addresses = Vec::from_iter(ips.iter().map(|ip| SocketAddr::new(*ip, http_port(nsqd))));
         let tls = self.tls.borrow().clone();
-        let connected = NsqdClient::connect_to_any(&addresses, kind, nsqd, &tls).await;
+        let connected =
+            NsqdClient::connect_to_any(&addresses, kind, nsqd, target.expected, &tls).await;
         connected
             .map_err(|error| error.with_tls_advice("--nsqd-tls-root-ca-file and --nsqd-tls-cert"))
     }
@@ -313,7 +318,8 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root, and runs in the second tier"]
-    async fn a_renamed_machine_is_reached_only_if_its_nsqd_announces_the_source_address() {
+    async fn a_renamed_machine_is_reached_only_if_its_connected_nsqd_announces_the_source_address()
+    {
         if !is_in_namespace("a_renamed_machine_is_reached") {
             return;
         }
@@ -321,7 +327,11 @@ mod tests {
         let owner = OwnerHandle::new(settings, watch::channel(None).1, Arc::new(Metrics::new()));
         let tls = watch::channel(cli_client_config(None, None).unwrap()).1;
         let connector = NsqdConnector::new(owner, tls, None);
-        for (announced, is_reached) in [("10.9.0.1", true), ("10.9.0.101", false)] {
+        for (announced, expected, is_reached) in [
+            ("10.9.0.1", ExpectedProcess::Registered, true),
+            ("10.9.0.101", ExpectedProcess::Registered, false),
+            ("10.9.0.1", ExpectedProcess::SameHostname, false),
+        ] {
             let listener = tokio::net::TcpListener::bind("10.9.0.1:0").await.unwrap();
             let nsqd = Producer {
                 remote_address: "10.9.0.1:1".into(),
@@ -340,12 +350,16 @@ mod tests {
                 .connect(&Target {
                     nsqd,
                     destination,
-                    is_for_adoption: false,
+                    expected,
                 })
                 .await
                 .err();
             assert_eq!(error.is_none(), is_reached, "{error:?}");
-            assert!(error.is_none_or(|error| error.to_string().ends_with("restart the nsqd")));
+            let ending = match expected {
+                ExpectedProcess::SameHostname => "another installation",
+                _ => "restart the nsqd",
+            };
+            assert!(error.is_none_or(|error| error.to_string().ends_with(ending)));
         }
     }
 }

@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::SharedRegistrationKey;
-use raftlookupd_raft::storage::registry::rows::AttachmentRow;
 use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_raft::storage::sorted_hash_map::SortedHashMap;
 use rand::SeedableRng;
@@ -36,6 +35,7 @@ use super::member_deletions::DeletionCheck;
 use crate::api::Producer;
 use crate::metrics::RepairCounts;
 use crate::nsqd::client::channels::PauseState;
+use crate::nsqd::client::identity::ExpectedProcess;
 use crate::nsqd::owner::SessionId;
 use nsqd::{Nsqd, Priority};
 pub(super) use nsqd::{PriorListing, Task, TaskResult};
@@ -75,9 +75,8 @@ pub(crate) struct Target {
     /// This machine's address at which the session has arrived. A stored note may lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) destination: Option<IpAddr>,
-    /// Whether the visit is an attempt to adopt the nsqd, for which no lookup waits.
     #[serde(skip)]
-    pub(super) is_for_adoption: bool,
+    pub(super) expected: ExpectedProcess,
 }
 
 impl Target {
@@ -99,16 +98,13 @@ impl Target {
         Target {
             nsqd,
             destination,
-            is_for_adoption: false,
+            expected: ExpectedProcess::Registered,
         }
     }
 
-    /// An nsqd that may have restarted since this attachment, with any version.
-    pub(super) fn for_adoption(id: &ProducerId, row: &AttachmentRow) -> Target {
-        let mut target = Target::new(id, &row.info, &row.remote_address, None);
-        target.nsqd.version.clear();
-        target.is_for_adoption = true;
-        target
+    /// Accepts other processes than the one that has registered.
+    pub(super) fn expecting(self, expected: ExpectedProcess) -> Target {
+        Target { expected, ..self }
     }
 
     pub(super) fn producer_id(&self) -> ProducerId {
@@ -715,7 +711,7 @@ mod tests {
             Target {
                 nsqd,
                 destination,
-                is_for_adoption: false,
+                expected: ExpectedProcess::Registered,
             },
         );
         let key = NsqdKey::Session(session);

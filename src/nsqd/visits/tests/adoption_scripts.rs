@@ -410,3 +410,30 @@ async fn a_member_that_returns_during_an_attempt_ends_it() {
     world.run_for(30_000).await;
     assert_eq!(count_requests(&world, NSQD, "put lookupds"), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_host_name_prevents_an_adoption_but_no_withdrawal() {
+    let world = strand_nsqd().await;
+    world.state().nsqds[NSQD].renames += 1;
+    world.run_for(200_000).await;
+    assert_eq!((report(&world), lookupds(&world).len()), ("listed", 1));
+    world.end();
+
+    let (world, _) = adopt_nsqd().await;
+    world.state().nsqds[NSQD].renames += 1;
+    world.run_for(OUTAGE_SECS * 1_000).await;
+    assert_eq!(lookupds(&world), [v1_address(0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_nsqd_that_reaches_its_only_member_over_loopback_is_adopted_at_that_members_machine() {
+    let world = start_world(0);
+    add_nsqd(&world, &[]);
+    world.state().nsqds[NSQD].beside = Some(0);
+    let own = world.state().nsqds[NSQD].address_of(0);
+    world.start_nsqd(NSQD, &[own]);
+    world.run_for(5_000).await;
+    world.restart_member(0, LONG_OUTAGE).await;
+    world.run_for(55_000).await;
+    assert_eq!(report(&world), "adopted");
+}

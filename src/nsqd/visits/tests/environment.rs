@@ -1,7 +1,7 @@
 //! Connects the visits of one member to the simulated cluster, disk and nsqds. The rules for each request are checked here.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cluster::{member_at, member_ip};
-use super::nsqd::{Fault, Nsqd};
+use super::nsqd::{Fault, Nsqd, producer_id};
 use super::world::World;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::client::channels::TopicRequests;
+use crate::nsqd::client::identity::{AddressKind, NsqdInfo};
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
@@ -157,21 +158,39 @@ impl Environment for SimulatedEnvironment {
     }
 
     async fn connect(&self, target: &Target) -> Result<SimulatedClient, NsqdError> {
-        let nsqd = target.nsqd.tcp_port as usize;
+        let index = target.nsqd.tcp_port as usize;
+        let ip = target
+            .nsqd
+            .remote_address
+            .parse::<SocketAddr>()
+            .unwrap()
+            .ip();
         let client = SimulatedClient {
             environment: self.clone(),
-            nsqd,
-            restarts: self.world.state().nsqds[nsqd].restarts,
+            nsqd: index,
+            ip,
+            restarts: self.world.state().nsqds[index].restarts,
             read_list: Mutex::default(),
         };
+        let machine = if ip.is_loopback() {
+            member_ip(self.member)
+        } else {
+            ip
+        };
         let verify = |nsqd: &mut Nsqd| {
-            if target.nsqd.remote_address != nsqd.source_address() {
-                Err(connection_refused())
-            } else if !["", &nsqd.info().version].contains(&&*target.nsqd.version) {
-                Err(NsqdError::OtherNsqd("another version".into()))
-            } else {
-                Ok(())
+            if machine != nsqd.ip() {
+                return Err(connection_refused());
             }
+            let (id, info) = (producer_id(index), nsqd.info());
+            let response = NsqdInfo {
+                version: info.version,
+                broadcast_address: id.broadcast_address,
+                hostname: Some(info.hostname),
+                tcp_port: id.tcp_port,
+                start_time: None,
+            };
+            // The nsqds announce the addresses of their machines, at which the check excuses the most.
+            response.check_identity(&target.nsqd, target.expected, ip, AddressKind::Broadcast)
         };
         client.request("info".into(), verify).await?;
         Ok(client)
@@ -185,8 +204,8 @@ impl Environment for SimulatedEnvironment {
         self.connect(target).await
     }
 
-    fn ip_of(&self, _: &SimulatedClient) -> IpAddr {
-        IpAddr::from([10, 0, 1, 1])
+    fn ip_of(&self, client: &SimulatedClient) -> IpAddr {
+        client.ip
     }
 
     fn start_time(&self, client: &SimulatedClient) -> Option<i64> {
@@ -194,7 +213,8 @@ impl Environment for SimulatedEnvironment {
     }
 
     async fn resolve(&self, host: &str) -> Vec<IpAddr> {
-        Vec::from_iter(member_at(&format!("{host}:4160")).map(member_ip))
+        let of_member = || member_at(&format!("{host}:4160")).map(member_ip);
+        Vec::from_iter(host.parse().ok().or_else(of_member))
     }
 
     async fn uptime(
@@ -236,6 +256,8 @@ impl Environment for SimulatedEnvironment {
 pub(super) struct SimulatedClient {
     environment: SimulatedEnvironment,
     nsqd: usize,
+    /// The address that the member has dialled.
+    ip: IpAddr,
     restarts: u32,
     /// The list of lookupds that it has read last.
     read_list: Mutex<BTreeMap<String, Option<usize>>>,

@@ -1,6 +1,7 @@
 //! Simulates an nsqd: its topics, its faults, and the commands that it has yet to send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_test_kit::nsqd::Topic;
 use tokio::time::Instant;
 
-use super::cluster::{MEMBERS, member_at};
+use super::cluster::{MEMBERS, member_at, member_ip, v1_address};
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::owner::SessionId;
+
+const LOCAL_V1_ADDRESS: &str = "127.0.0.1:4160";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -47,6 +50,10 @@ pub(super) struct Nsqd {
     pub(super) is_exiting: bool,
     pub(super) is_stopped: bool,
     pub(super) version: u32,
+    /// How often it has got a new host name.
+    pub(super) renames: u32,
+    /// The member on whose machine it runs, and which it reaches over loopback.
+    pub(super) beside: Option<usize>,
     /// How often it has got a new IP address.
     pub(super) moves: u8,
     /// A restart breaks the members' connections.
@@ -91,13 +98,33 @@ impl Nsqd {
     pub(super) fn info(&self) -> PeerInfo {
         PeerInfo {
             version: format!("1.3.{}", self.version),
+            hostname: format!("host{}", self.renames),
             ..PeerInfo::default()
         }
     }
 
-    /// The address that its connections come from.
-    pub(super) fn source_address(&self) -> String {
-        format!("10.0.1.{}:1", self.moves)
+    /// The address of its machine.
+    pub(super) fn ip(&self) -> IpAddr {
+        self.beside
+            .map_or(IpAddr::from([10, 0, 1, self.moves]), member_ip)
+    }
+
+    /// The address from which a member sees it connect.
+    pub(super) fn source_address(&self, member: usize) -> String {
+        if self.beside == Some(member) {
+            "127.0.0.1:1".into()
+        } else {
+            format!("{}:1", self.ip())
+        }
+    }
+
+    /// The address by which its configuration names a member.
+    pub(super) fn address_of(&self, member: usize) -> String {
+        if self.beside == Some(member) {
+            LOCAL_V1_ADDRESS.into()
+        } else {
+            v1_address(member)
+        }
     }
 
     /// Handles a PUT of its list.
@@ -115,7 +142,11 @@ impl Nsqd {
             .dialled
             .iter()
             .filter(|it| !self.unreachable.contains(*it));
-        reachable.filter_map(|address| member_at(address)).collect()
+        let member = |address: &String| match &**address {
+            LOCAL_V1_ADDRESS => self.beside,
+            address => member_at(address),
+        };
+        reachable.filter_map(member).collect()
     }
 
     /// Creates a topic with these channels at once, as nsqd does if it can ask its lookupds.

@@ -180,7 +180,7 @@ impl World {
     fn identify(&self, nsqd: usize, member: usize) {
         let mut state = self.state();
         let State { nsqds, cluster, .. } = &mut *state;
-        let (info, source) = (nsqds[nsqd].info(), nsqds[nsqd].source_address());
+        let (info, source) = (nsqds[nsqd].info(), nsqds[nsqd].source_address(member));
         let session = &mut nsqds[nsqd].sessions[member];
         let target = Target::new(&producer_id(nsqd), &info, &source, None);
         cluster.command(member, |owner, now, db, can_commit| {
