@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use raftlookupd_raft::MemberStatus;
 
 use crate::net::address::{
-    is_loopback, is_loopback_host, is_shared_address, join_host_port, port_of, split_host_port,
+    is_loopback, is_loopback_host, is_shared_address, join_host_port, split_host_port,
 };
 
 /// A member's announced V1 address, and that port at the host of its peer address. The first is by default a host name, which
@@ -29,13 +29,11 @@ pub(super) fn is_behind_balancer(member: &MemberStatus, members: &[MemberStatus]
     is_shared_address(&member.name, member.tcp_address.as_ref(), all)
 }
 
-/// The addresses by which an nsqd's list can name a member. Its port is unknown if this process has not met it.
-pub(super) fn possible_addresses(member: &MemberStatus, list: &[String]) -> Vec<String> {
+/// The addresses by which an nsqd's list can name a member. If this process has not met the member, it assumes only its own
+/// port there. Any other port of that machine may belong to a tunnel, or to another installation.
+pub(super) fn possible_addresses(member: &MemberStatus, own_port: Option<u16>) -> Vec<String> {
     match (&member.tcp_address, split_host_port(&member.peer_address)) {
-        (None, Ok((host, _))) => {
-            let ports = list.iter().filter_map(|entry| port_of(entry));
-            ports.map(|port| join_host_port(host, port)).collect()
-        }
+        (None, Ok((host, _))) => Vec::from_iter(own_port.map(|port| join_host_port(host, port))),
         _ => v1_addresses(member),
     }
 }
@@ -138,6 +136,17 @@ mod tests {
             let offered = offered_addresses(&member("a", announced, peer), nsqd.parse().unwrap());
             assert_eq!(offered.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn only_a_member_that_was_never_met_is_assumed_to_have_this_members_port() {
+        let mut other = member("a", "a:5160", "10.0.0.1:4162");
+        assert_eq!(
+            possible_addresses(&other, Some(4160)),
+            ["a:5160", "10.0.0.1:5160"]
+        );
+        other.tcp_address = None;
+        assert_eq!(possible_addresses(&other, Some(4160)), ["10.0.0.1:4160"]);
     }
 
     #[test]
