@@ -10,8 +10,8 @@
 //! | belongs to an nsqd whose visit has failed | retries with a growing delay |
 //! | needs no visit | has its nsqd checked after 30 seconds and every five minutes, so that a firewall shows before it matters |
 //!
-//! A *pause note* says that this member may have paused a topic. It outlives its session and, in a file, the process. A
-//! stored note counts only while its nsqd is connected to the cluster, and only until a channel has received a message.
+//! A *pause note* says that this member may have paused a topic. It outlives its session and, in a file, the process. It
+//! counts only while its nsqd is connected to the cluster, and a stored note only until a channel has received a message.
 //!
 //! Checks and retries may take only a quarter of the visits, so that dead nsqds do not hold up the others. Attempts to
 //! adopt an nsqd may take another quarter.

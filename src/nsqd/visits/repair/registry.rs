@@ -81,12 +81,13 @@ pub(in crate::nsqd::visits) fn is_listed(
     environment.read_registry(|db| db.shared_key(topic, Some(channel)).is_some()) == Some(true)
 }
 
-/// Whether the registry shows a session of an nsqd at any member.
+/// Whether an nsqd has a session here, or the registry shows one at any member.
 pub(in crate::nsqd::visits) fn is_connected(
     environment: &impl Environment,
     nsqd: &ProducerId,
 ) -> bool {
-    environment.read_registry(|db| db.members_of(nsqd).is_empty()) == Some(false)
+    environment.read_owner(|owner, _| owner.last_ping(nsqd).is_some())
+        || environment.read_registry(|db| db.members_of(nsqd).is_empty()) == Some(false)
 }
 
 /// Whether every nsqd with the topic should have the channel. A declaration outlasts the channel's deletion.

@@ -408,6 +408,26 @@ async fn a_topic_whose_nsqd_hangs_halfway_stays_paused_until_it_has_all_channels
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_interrupted_repair_continues_only_once_its_nsqd_is_connected_again() {
+    // The nsqd returns to another member, or to this one while it cannot commit.
+    for (member, is_cut_off) in [(1, false), (0, true)] {
+        let world = World::start(0, REGISTRY);
+        let nsqd = start_bare_nsqd(&world, Fault::HangsHalfway);
+        world.run_for(2_000).await;
+        world.disconnect(nsqd, 0);
+        world.run_for(10_000).await;
+        world.state().nsqds[nsqd].fault = Fault::None;
+        world.run_for(40_000).await;
+        assert!(world.state().nsqds[nsqd].topics["orders"].paused);
+        world.state().cluster.nodes[0].is_cut_off = is_cut_off;
+        world.connect_to(nsqd, member);
+        world.run_for(6_000).await;
+        assert_no_message_is_missed(&world, nsqd);
+        world.end();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_whose_nsqd_refuses_its_channels_is_unpaused() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::RefusesCreations);
