@@ -13,6 +13,7 @@ mod driver;
 mod emptied;
 mod environment;
 mod histories;
+mod installations;
 mod member_deletions;
 mod nsqd;
 mod pauses;

@@ -79,7 +79,7 @@ pub(super) fn reports(state: &State) -> Vec<(usize, Stranded)> {
         .collect()
 }
 
-fn names(report: &Stranded, nsqd: usize) -> bool {
+pub(super) fn names(report: &Stranded, nsqd: usize) -> bool {
     let mut named = report.listed.examples.iter().chain(&report.hidden.examples);
     named.any(|id| *id == producer_id(nsqd))
 }

@@ -30,6 +30,9 @@ use crate::nsqd::visits::scheduler::{PauseNote, Target};
 /// With the latency, this stays just below the client's timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(4_950);
 
+/// The requests that change nothing.
+const READS: [&str; 4] = ["info", "uptime", "stats", "get lookupds"];
+
 #[derive(Clone)]
 pub(super) struct SimulatedEnvironment {
     pub(super) world: World,
@@ -278,6 +281,12 @@ impl SimulatedClient {
         let response = match &mut world.state().nsqds[self.nsqd] {
             nsqd if nsqd.restarts != self.restarts || nsqd.is_exiting || nsqd.is_stopped => {
                 Err(connection_refused())
+            }
+            nsqd if nsqd.is_foreign && !READS.iter().any(|read| request.starts_with(read)) => {
+                panic!(
+                    "nsqd {} of the other installation has got: {request}",
+                    self.nsqd
+                )
             }
             nsqd if nsqd.fault == Fault::Hangs => Err(no_response()),
             nsqd if matches!(nsqd.fault, Fault::RefusesOnce(refused) if refused == request) => {

@@ -49,6 +49,8 @@ pub(super) struct Nsqd {
     /// Whether it has closed its HTTP port. It goes on sending PINGs.
     pub(super) is_exiting: bool,
     pub(super) is_stopped: bool,
+    /// Whether the process at its address belongs to another installation, to whose lookupds all names in its list lead.
+    pub(super) is_foreign: bool,
     pub(super) version: u32,
     /// How often it has got a new host name.
     pub(super) renames: u32,
@@ -141,7 +143,7 @@ impl Nsqd {
         let reachable = self
             .dialled
             .iter()
-            .filter(|it| !self.unreachable.contains(*it));
+            .filter(|it| !self.is_foreign && !self.unreachable.contains(*it));
         let member = |address: &String| match &**address {
             LOCAL_V1_ADDRESS => self.beside,
             address => member_at(address),
