@@ -53,11 +53,8 @@ type DescribeError = fn(&(dyn Error + 'static)) -> String;
 
 /// Provides the `Authorization` header of requests.
 pub(crate) trait Authorization: Debug + Send + Sync {
-    /// The header for the first attempt of a request; `None` if the request is first tried without one.
-    fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue>;
-
-    /// The header with which to repeat a request that had none and got 401.
-    fn header_after_401(&self, method: &Method, url: &Uri) -> Option<&HeaderValue>;
+    /// The header for the first attempt of a request, if any.
+    fn header_for(&self, url: &Uri) -> Option<&HeaderValue>;
 
     /// The header with which to repeat a request that a server on this machine has refused with these headers.
     ///
@@ -201,32 +198,22 @@ impl HttpClient {
         let header = self
             .authorization
             .as_ref()
-            .and_then(|authorization| authorization.header_for(method, &url));
+            .and_then(|authorization| authorization.header_for(&url));
         let response = self
             .send_once(method, url.clone(), body.clone(), header)
             .await?;
-        let Some(authorization) = &self.authorization else {
+        let refusing_server = response
+            .local_server()
+            .filter(|_| response.status().is_client_error());
+        let (Some(authorization), Some(server)) = (&self.authorization, refusing_server) else {
             return Ok(response);
         };
-        let mut next_header = None;
-        if response.status().is_client_error()
-            && let Some(server) = response.local_server()
-        {
-            let asked_for = authorization.header_for_local_server(method, &url, response.headers());
-            // The name may have addresses on other machines too, which must not get this header.
-            next_header = asked_for
-                .map_err(RequestError::NoCredentials)?
-                .inspect(|_| self.dialer.pin(&url, server));
-        }
-        if next_header.is_none()
-            && header.is_none()
-            && response.status() == StatusCode::UNAUTHORIZED
-        {
-            next_header = authorization.header_after_401(method, &url).cloned();
-        }
-        let Some(header) = next_header else {
+        let asked_for = authorization.header_for_local_server(method, &url, response.headers());
+        let Some(header) = asked_for.map_err(RequestError::NoCredentials)? else {
             return Ok(response);
         };
+        // The name may have addresses on other machines too, which must not get this header.
+        self.dialer.pin(&url, server);
         // The refused request had no effect, so even a change may be repeated.
         drop(response);
         self.send_once(method, url, body, Some(&header)).await

@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use raftlookupd_raft::health::human_duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -89,6 +89,7 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 pub(super) struct ClusterClient {
     http: HttpClient,
     endpoints: Vec<Address>,
+    token: Option<Token>,
     /// The endpoints for which the token is meant: those with which the client was created.
     token_endpoints: Vec<Address>,
     response_timeout: Duration,
@@ -126,7 +127,8 @@ impl ClusterClient {
             .client_config(&endpoints)
             .map_err(CliError::other)?;
         Ok(ClusterClient {
-            http: transport::member_client(tls, CONNECT_TIMEOUT, nsq_headers(), token),
+            http: transport::member_client(tls, CONNECT_TIMEOUT, nsq_headers(), None),
+            token,
             token_endpoints: endpoints.clone(),
             endpoints,
             response_timeout: RESPONSE_TIMEOUT,
@@ -177,15 +179,28 @@ impl ClusterClient {
         self.has_default_endpoint
     }
 
-    /// The HTTP client for a URL. It has the token only if the token is meant for that address.
-    fn http_for(&self, url: &str) -> HttpClient {
-        let http = self.http.clone();
+    /// The token, if it is meant for the address of this URL.
+    fn token_for(&self, url: &str) -> Option<&Token> {
         let has_url = |endpoint: &Address| url.starts_with(&endpoint.url("/", &[]));
-        if self.token_endpoints.iter().any(has_url) {
-            http
-        } else {
-            http.with_authorization(Arc::new(None::<Token>))
+        self.token
+            .as_ref()
+            .filter(|_| self.token_endpoints.iter().any(has_url))
+    }
+
+    fn http_for(&self, url: &str) -> HttpClient {
+        self.http
+            .clone()
+            .with_authorization(Arc::new(self.token_for(url).cloned()))
+    }
+
+    /// Explains a 401 for a request from which the token was withheld. Another endpoint may have HTTPS.
+    fn check_token_was_sent(&self, url: &str, status: StatusCode) -> Result<(), CliError> {
+        let is_withheld = |token: &Token| token.is_withheld_from(url);
+        if status == StatusCode::UNAUTHORIZED && self.token_for(url).is_some_and(is_withheld) {
+            let reason = "it requires a token, but the token from the environment is sent only over HTTPS: use an https:// endpoint";
+            return Err(CliError::new(FailureKind::AccessDenied, reason));
         }
+        Ok(())
     }
 
     /// Sends a GET request to the first endpoint that responds and has a quorum. If none has a quorum, returns the
@@ -537,8 +552,11 @@ impl ClusterClient {
             async || http.request(method, url, max_bytes, timeout).await,
             |sent| rate_limit_delay(sent.as_ref().ok()?.status, &sent.as_ref().ok()?.headers),
         );
-        sent.await
-            .map_err(|error| classify_request_error(method, &error))
+        let response = sent
+            .await
+            .map_err(|error| classify_request_error(method, &error))?;
+        self.check_token_was_sent(url, response.status)?;
+        Ok(response)
     }
 
     /// Starts streaming a long response from the first endpoint that responds and has a quorum.
@@ -565,6 +583,7 @@ impl ClusterClient {
             },
         );
         let streaming = opened.await.map_err(classify)?;
+        self.check_token_was_sent(url, streaming.status())?;
         if streaming.status().is_success() {
             return Ok(EndpointResponse {
                 content: Ok(streaming),

@@ -148,7 +148,9 @@ fn kind_after_sending(method: &Method) -> FailureKind {
 
 /// Combines the failures of all endpoints, one on each line.
 pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
-    use FailureKind::{NoQuorum, NoSpace, Other, OwnMachineOnly, RateLimited, TooLarge};
+    use FailureKind::{
+        AccessDenied, NoQuorum, NoSpace, Other, OwnMachineOnly, RateLimited, TooLarge,
+    };
     let mut kinds = failures.iter().map(|error| error.kind);
     // These endpoints have responded, whatever the others have done.
     let responded = [
@@ -157,6 +159,7 @@ pub(crate) fn combine_failures(failures: &[CliError]) -> CliError {
         NoSpace,
         NoQuorum,
         OwnMachineOnly,
+        AccessDenied,
         TooLarge,
     ]
     .into_iter()

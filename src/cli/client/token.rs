@@ -1,29 +1,24 @@
 //! Reads the token that a command sends to a cluster, and decides which requests carry it.
 //!
 //! `admin.env` gives every later command a powerful token, also a command that names a plain HTTP address. So a token from
-//! an environment that is set up for HTTPS goes to such an address only after a 401. Any other token goes with each request.
+//! an environment that is set up for HTTPS never goes to such an address. Any other token goes with each request.
 //!
 //! A member without an auth file names the file of its [own token](crate::auth::local_token) instead.
 
-use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use hyper::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
-use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri};
-use parking_lot::Mutex;
 use raftlookupd_raft::storage::own_files::{LOCAL_TOKEN_FILE, LOCK_FILE};
 use rustix::fs::{Access, Mode, OFlags, openat};
 use rustix::io::Errno;
 
 use crate::auth::local_token::TOKEN_FILE_HEADER;
 use crate::cli::client::credentials::path_in;
-use crate::cli::output::print_note;
 use crate::config::{CA_FILE_VAR, ENDPOINTS_VAR, TOKEN_FILE_VAR, TOKEN_VAR};
 use crate::error::CliError;
 use crate::http_client::Authorization;
@@ -38,14 +33,12 @@ pub(crate) const TOKEN_ADVICE: &str = "provide a token with --token-file or RAFT
 /// Limits how much of a member's token file is read.
 const MAX_TOKEN_BYTES: u64 = 1024;
 
-/// An access token. Clones share what they learn about routes.
+/// An access token.
 #[derive(Debug, Clone)]
 pub(crate) struct Token {
     /// The value of `Authorization`.
     header: HeaderValue,
-    prefers_https: bool,
-    /// The plain routes that have responded with 401. Members log each 401, and a command can send thousands of requests.
-    required_by: Arc<Mutex<HashSet<Route>>>,
+    requires_https: bool,
 }
 
 impl Token {
@@ -63,39 +56,20 @@ impl Token {
         };
         Ok(Some(Token {
             header,
-            prefers_https: file.is_none() && is_https_configured(),
-            required_by: Arc::default(),
+            requires_https: file.is_none() && is_https_configured(),
         }))
     }
 
-    fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
-        let is_sent = !self.prefers_https
-            || url.scheme() == Some(&Scheme::HTTPS)
-            || self.required_by.lock().contains(&Route::new(method, url));
-        is_sent.then_some(&self.header)
-    }
-
-    /// Warns once.
-    fn header_after_401(&self, method: &Method, url: &Uri) -> &HeaderValue {
-        let mut required_by = self.required_by.lock();
-        if required_by.is_empty() {
-            let address = url.authority().map_or("", Authority::as_str);
-            print_note(&format!(
-                "warning: {address} requires a token, which is sent unencrypted: use the member's https:// address instead"
-            ));
-        }
-        required_by.insert(Route::new(method, url));
-        &self.header
+    /// Whether requests for this URL go without the token.
+    pub(super) fn is_withheld_from(&self, url: &str) -> bool {
+        self.requires_https && !url.starts_with("https://")
     }
 }
 
 impl Authorization for Option<Token> {
-    fn header_for(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
-        self.as_ref()?.header_for(method, url)
-    }
-
-    fn header_after_401(&self, method: &Method, url: &Uri) -> Option<&HeaderValue> {
-        Some(self.as_ref()?.header_after_401(method, url))
+    fn header_for(&self, url: &Uri) -> Option<&HeaderValue> {
+        let token = self.as_ref()?;
+        (!token.is_withheld_from(&url.to_string())).then_some(&token.header)
     }
 
     fn header_for_local_server(
@@ -116,7 +90,7 @@ impl Authorization for Option<Token> {
             return Ok(None);
         };
         let shown = escape(&path.to_string_lossy()).to_string();
-        let is_token_refused = self.header_for(method, url).is_some();
+        let is_token_refused = self.header_for(url).is_some();
         match read_if_member_runs(path.parent().unwrap_or(path)) {
             Ok(Some(token)) => Ok(bearer_header(&token)),
             Ok(None) => Err(format!(
@@ -192,23 +166,6 @@ fn read_if_member_runs(data_path: &Path) -> Result<Option<String>, (PathBuf, io:
         Err(error) => return Err((data_path.join(LOCK_FILE), error.into())),
     };
     Ok(is_locked.then_some(token))
-}
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct Route {
-    method: Method,
-    address: Option<Authority>,
-    path: String,
-}
-
-impl Route {
-    fn new(method: &Method, url: &Uri) -> Route {
-        Route {
-            method: method.clone(),
-            address: url.authority().cloned(),
-            path: url.path().into(),
-        }
-    }
 }
 
 fn is_https_configured() -> bool {
@@ -367,8 +324,7 @@ mod tests {
         );
         let token = Token {
             header: bearer_header("rlk_old").unwrap(),
-            prefers_https: false,
-            required_by: Arc::default(),
+            requires_https: false,
         };
         let error = header_for_file(Some(token), BACKUP_URL, &file).unwrap_err();
         assert!(error.contains("the given token was refused"), "{error}");
@@ -378,37 +334,33 @@ mod tests {
     fn a_refused_token_is_reported_without_advising_its_flag() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(LOCAL_TOKEN_FILE);
-        // A token that prefers HTTPS was not sent, so it was not refused.
-        for prefers_https in [false, true] {
+        // A token that requires HTTPS was not sent, so it was not refused.
+        for requires_https in [false, true] {
             let token = Token {
                 header: bearer_header("rlk_old").unwrap(),
-                prefers_https,
-                required_by: Arc::default(),
+                requires_https,
             };
             let error = header_for_file(Some(token), BACKUP_URL, &file).unwrap_err();
-            assert_eq!(error.contains("was refused"), !prefers_https, "{error}");
-            assert_eq!(error.contains("--token-file"), prefers_https, "{error}");
+            assert_eq!(error.contains("was refused"), !requires_https, "{error}");
+            assert_eq!(error.contains("--token-file"), requires_https, "{error}");
         }
     }
 
     #[test]
-    fn a_401_releases_the_token_for_one_plain_route_only() {
-        let token = Token {
+    fn a_token_that_requires_https_goes_only_there() {
+        let token = Some(Token {
             header: bearer_header("rlk_1").unwrap(),
-            prefers_https: true,
-            required_by: Arc::default(),
-        };
-        token.header_after_401(&Method::POST, &Uri::from_static("http://a:1/x?topic=a"));
-        for (method, url, is_sent) in [
-            (Method::POST, "http://a:1/x?topic=b", true),
-            (Method::GET, "https://b:1/y", true),
-            (Method::GET, "http://a:1/x", false),
-            (Method::POST, "http://a:1/y", false),
-            (Method::POST, "http://a:2/x", false),
-            (Method::POST, "http://b:1/x", false),
+            requires_https: true,
+        });
+        for (url, is_sent) in [
+            ("https://a:1/x", true),
+            ("http://a:1/x?to=https://a:1", false),
         ] {
-            let header = token.header_for(&method, &Uri::from_static(url));
-            assert_eq!(header.is_some(), is_sent, "{method} {url}");
+            assert_eq!(
+                token.header_for(&Uri::from_static(url)).is_some(),
+                is_sent,
+                "{url}"
+            );
         }
         assert!(!format!("{token:?}").contains("rlk_1"));
     }

@@ -471,7 +471,7 @@ fn all_members_record_who_requested_each_change() {
 }
 
 #[test]
-fn a_token_that_is_meant_for_https_goes_over_plain_http_only_after_a_401() {
+fn a_token_that_is_meant_for_https_never_goes_over_plain_http() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("token"), "rlk_1").unwrap();
     let (sender, requests) = mpsc::channel();
@@ -492,12 +492,13 @@ fn a_token_that_is_meant_for_https_goes_over_plain_http_only_after_a_401() {
     });
     let ca = Some(("RAFTLOOKUPD_CA_FILE", "ca.crt"));
     let https = Some(("RAFTLOOKUPD_ENDPOINTS", "https://127.0.0.1:1"));
-    for (variable, args, methods_with_token, warnings) in [
-        (ca, "topics", "", 0),
-        (https, "topics", "", 0),
-        (ca, "topic create orders", "POST", 1),
-        (ca, "topics --token-file=token", "GET", 0),
-        (None, "topics", "GET", 0),
+    for (variable, args, methods_with_token, is_refused) in [
+        (ca, "topics", "", false),
+        (https, "topics", "", false),
+        (ca, "topic create orders", "", true),
+        (https, "topic create orders", "", true),
+        (ca, "topics --token-file=token", "GET", false),
+        (None, "topics", "GET", false),
     ] {
         let output = run_command(
             program_command(&Vec::from_iter(args.split(' ')))
@@ -506,50 +507,16 @@ fn a_token_that_is_meant_for_https_goes_over_plain_http_only_after_a_401() {
                 .envs(variable)
                 .current_dir(&dir),
         )
-        .expect_code(0);
+        .expect_code(is_refused.into());
         let mut methods = Vec::from_iter(requests.try_iter());
         methods.dedup();
         assert_eq!(methods.join(" "), methods_with_token, "{args}");
         assert_eq!(
-            output.stderr.matches("unencrypted").count(),
-            warnings,
+            output.stderr.contains("use an https:// endpoint"),
+            is_refused,
             "{output:?}"
         );
     }
-}
-
-#[test]
-fn a_plain_route_gets_the_token_at_once_after_its_first_401() {
-    const TOPIC_COUNT: usize = 100;
-    let (sender, refusals) = mpsc::channel();
-    let topics = Vec::from_iter((0..TOPIC_COUNT).map(|number| format!("t{number}")));
-    let port = mock_http::serve_with_headers(move |_, target, headers| {
-        if !headers.iter().any(|line| line.contains("rlk_1")) {
-            sender.send(target.to_string()).unwrap();
-            return (401, String::new());
-        }
-        (
-            200,
-            serde_json::json!({ "topics": topics, "channels": [], "producers": [] }).to_string(),
-        )
-    });
-    let output = run_command(
-        program_command(&[
-            "topics",
-            "--output=declared",
-            &format!("--endpoints=127.0.0.1:{port}"),
-        ])
-        .env("RAFTLOOKUPD_TOKEN", "rlk_1")
-        .env("RAFTLOOKUPD_CA_FILE", "ca.crt"),
-    )
-    .expect_stdout(0, "t99");
-    assert_eq!(
-        output.stderr.matches("unencrypted").count(),
-        1,
-        "{output:?}"
-    );
-    // Each topic takes a request. Only those that are in flight together with the first are refused.
-    assert!(refusals.try_iter().count() < TOPIC_COUNT / 2);
 }
 
 #[test]
