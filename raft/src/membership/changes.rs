@@ -531,10 +531,13 @@ impl MembershipCoordinator {
         if is_voter && !force {
             cluster = self.measure().await?;
             self.check_change(&cluster, &voters).map_err(|harm| {
-                // `cluster replace` shows this text too, and has no such flag.
-                RemoteError::Rejected(format!(
-                    "without {name}, {harm}, or run `raftlookupd cluster remove {member}` with --force"
-                ))
+                let mut reason = format!("without {name}, {harm}");
+                // Nobody wants to lose the quorum. The command is named because `cluster replace` shows this text too.
+                if harm.keeps_quorum {
+                    reason +=
+                        &format!(", or run `raftlookupd cluster remove {member}` with --force");
+                }
+                RemoteError::Rejected(reason)
             })?;
         }
         if id == self.view.own_id() {

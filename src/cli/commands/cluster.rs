@@ -75,7 +75,8 @@ pub(crate) enum ClusterSubcommand {
     Remove {
         /// Name or node id of the member
         member: String,
-        /// Remove the member even if the cluster loses its quorum or its failure tolerance, or an nsqd its only member
+        /// Skip the checks of the nsqds and of the failure tolerance. This also skips the check of the quorum, so while another
+        /// member is down, the cluster can stop accepting changes
         #[arg(long)]
         force: bool,
     },
@@ -133,7 +134,7 @@ pub(crate) struct ReplaceArgs {
     /// Stop waiting after this time, without removing the old member
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_with_days)]
     timeout: Duration,
-    /// Replace a running member even if it is the only member of an nsqd
+    /// Replace a running member even if it is the only member of an nsqd. The quorum is still checked
     #[arg(long)]
     force: bool,
 }

@@ -141,7 +141,7 @@ impl Deletion<'_> {
         let mut lines = failure_lines(&unknown);
         lines.push(format!("nothing was changed, because {harm}"));
         let command = format_command("queues", self.topic, None, "");
-        lines.push(format!("see {command}, or add --force"));
+        lines.push(format!("see {command}, or add --force, which also destroys messages that arrive meanwhile, and unlists the name even if an nsqd fails"));
         Err(CliError::new(FailureKind::Refused, lines.join("\n")))
     }
 

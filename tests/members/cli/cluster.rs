@@ -58,6 +58,7 @@ fn a_running_member_stays_while_it_is_an_nsqds_only_one() {
         let (port, requested) = serve_members_and_nsqds(Some(1), &members, &[nsqd]);
         let output = run_cluster_command(&[port], &Vec::from_iter(command.split(' ')));
         let output = output.expect_code(if is_refused { 6 } else { 0 });
+        assert!(!output.stderr.contains("--force"), "{output:?}");
         assert_eq!(
             requested.try_iter().count(),
             usize::from(!is_refused),

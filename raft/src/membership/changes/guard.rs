@@ -15,6 +15,16 @@ use crate::peer::message::RpcResult;
 /// Interval between checks of the members' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// Why a change of the voters is refused.
+#[derive(Debug, thiserror::Error)]
+#[error("{description}")]
+pub(super) struct Harm {
+    /// Whether the cluster would only lose its failure tolerance.
+    pub(super) keeps_quorum: bool,
+    /// What would happen, and what to do first.
+    description: String,
+}
+
 impl MembershipCoordinator {
     /// Commits an entry that changes nothing visible. Of the members that call this leader, those work that store the
     /// entry in time. A response to a mere request would not show that: a member with a full or hanging disk responds too.
@@ -51,12 +61,12 @@ impl MembershipCoordinator {
         }
     }
 
-    /// Checks that these members may become the voters. The error describes the harm, and what to do first.
+    /// Checks that these members may become the voters.
     pub(super) fn check_change(
         &self,
         cluster: &Cluster,
         voters: &BTreeSet<MemberId>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Harm> {
         // A distant voter stores one entry in time, but its batches time out once the quorum needs it.
         let mut cluster = cluster.clone();
         let distant = self
@@ -100,8 +110,11 @@ impl MembershipCoordinator {
             "Repair or remove those members first"
         };
         let total = voters.len();
-        Err(format!(
-            "{counted} of {total} voters would work, {harm}{causes}. {remedy}"
-        ))
+        Err(Harm {
+            keeps_quorum: refusal.keeps_quorum,
+            description: format!(
+                "{counted} of {total} voters would work, {harm}{causes}. {remedy}"
+            ),
+        })
     }
 }

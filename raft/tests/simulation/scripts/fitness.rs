@@ -37,7 +37,8 @@ fn the_only_link_between_two_sites_cannot_be_removed() {
         let (member, force, term) = (name(leader), false, world.term(leader));
         let reason = world.rejection(a, MembershipChange::Remove { member, force });
         assert!(
-            reason.contains("2 of 4 voters would work, which is no quorum; not connected"),
+            reason.contains("2 of 4 voters would work, which is no quorum; not connected")
+                && !reason.contains("--force"),
             "{reason}"
         );
         assert_eq!(world.term(leader), term);

@@ -53,16 +53,14 @@ pub(super) async fn check_no_nsqd_depends_on(
     if stops_responding(client, member.id).await? {
         return Ok(());
     }
-    let (first_step, last_resort) = match members.members.len() {
-        1 => (
-            "First add another member with raftlookupd cluster add. ",
-            "",
-        ),
-        _ => ("", " To go on anyway, add --force."),
+    // `--force` is not offered, because it also skips the leader's check of the quorum, which has not run yet.
+    let first_step = match members.members.len() {
+        1 => "First add another member with raftlookupd cluster add. ",
+        _ => "",
     };
     let reason = format!(
         "{name} stays, because {problem}\n{first_step}Give each nsqd a --lookupd-tcp-address for each member. To do so \
-         until it restarts, run raftlookupd nsqds update --yes.{last_resort}\n\
+         until it restarts, run raftlookupd nsqds update --yes.\n\
          If the nsqds use a load balancer, make its name the --broadcast-address of every member instead."
     );
     Err(CliError::new(FailureKind::Refused, reason))

@@ -34,7 +34,7 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// With --on-nsqds: delete even if that destroys messages, consumers are connected, or an nsqd cannot be asked.
+    /// With --on-nsqds: delete even if that destroys messages, also new ones, consumers are connected, or an nsqd cannot be asked.
     /// Without it: delete a declared name although nsqds have it
     #[arg(long)]
     force: bool,
