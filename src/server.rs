@@ -43,10 +43,10 @@ use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::handle::OwnerHandle;
 use crate::nsqd::owner::OwnerSettings;
 use crate::nsqd::visits::Visits;
-use crate::nsqd::visits::emptied::CHECK_TIMEOUT;
 use crate::nsqd::visits::live::LiveEnvironment;
 use crate::nsqd::visits::repair::pause_file;
 use crate::nsqd::visits::repair::warnings::REPAIRS_OFF_NOTICE;
+use crate::nsqd::visits::restarted::CHECK_TIMEOUT;
 use crate::nsqd::{IdentifyResponse, TcpState};
 use crate::security::InterfaceSecurity;
 use crate::server::system_limits::{ConnectionLimits, raise_open_file_limit};
@@ -348,7 +348,7 @@ impl Member {
             && !has_any_kept_running()
             && !self.owner.may_be_copy()
         {
-            visits.unlist_emptied_nsqds(node, self.max_visits).await;
+            visits.unlist_restarted_nsqds(node, self.max_visits).await;
         }
     }
 

@@ -3,7 +3,7 @@
 //! - `repair` gives a topic its channels.
 //! - `adoption` adds this member to the lookupds of an nsqd whose members are all away, and withdraws it again.
 //! - `member_deletions` decides whether a channel that an nsqd has unregistered was deleted there for good. PURE.
-//! - `emptied` finds the nsqds that have lost their disks while no member ran.
+//! - `restarted` finds the nsqds that have lost their disks while no member ran.
 //!
 //! They share these parts:
 //!
@@ -17,11 +17,11 @@
 
 mod adoption;
 mod connector;
-pub(crate) mod emptied;
 mod environment;
 pub(crate) mod live;
 mod member_deletions;
 pub(crate) mod repair;
+pub(crate) mod restarted;
 mod scheduler;
 mod visit;
 

@@ -57,10 +57,10 @@ mod http {
 }
 
 mod nsqd {
-    mod emptied;
     mod pending;
     mod receipts;
     mod repairs;
+    mod restarted;
     mod sessions;
     mod stranded;
 }

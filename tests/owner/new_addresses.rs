@@ -487,7 +487,7 @@ fn an_emptied_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
     let member = &mut world.machine(1).process.as_mut().unwrap().member;
     member
         .owner
-        .unlist_emptied(producer("emptied"), now - 1_000, now);
+        .unlist_restarted(producer("emptied"), now - 1_000, now);
     let hosts = world.hosts();
     for _ in 0..70 {
         assert_eq!(world.listings(1, &hosts), [[false; 2], [true; 2]]);

@@ -51,8 +51,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// See [`Owner::confirm_deletion`].
     fn confirm_deletion(&self, session: SessionId, name: SharedRegistrationKey);
 
-    /// See [`Owner::unlist_emptied`].
-    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis);
+    /// See [`Owner::unlist_restarted`].
+    fn unlist_restarted(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis);
 
     /// See [`Owner::set_adopts`].
     fn set_adopts(&self, adopts: bool);

@@ -15,10 +15,10 @@ use tokio::task::spawn_blocking;
 
 use super::Visits;
 use super::connector::NsqdConnector;
-use super::emptied::LoadedRegistry;
 use super::environment::Environment;
 use super::repair::pause_file::PauseFile;
 use super::repair::slow_pauses::PAUSE_TIMEOUT;
+use super::restarted::LoadedRegistry;
 use super::scheduler::{PauseNote, Target};
 use crate::net::address::join_host_port;
 use crate::nsqd::client::stats::NsqdStats;
@@ -139,8 +139,8 @@ impl Environment for LiveEnvironment {
         self.owner.confirm_deletion(session, name);
     }
 
-    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
-        self.owner.unlist_emptied(id, connected_at, now);
+    fn unlist_restarted(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
+        self.owner.unlist_restarted(id, connected_at, now);
     }
 
     fn set_adopts(&self, adopts: bool) {

@@ -10,7 +10,6 @@ mod cluster;
 #[allow(dead_code, unreachable_pub)] // the tests of sessions use all of it
 #[path = "../../../tests/owner/driver/mod.rs"]
 mod driver;
-mod emptied;
 mod environment;
 mod histories;
 mod installations;
@@ -18,5 +17,6 @@ mod member_deletions;
 mod nsqd;
 mod pauses;
 mod processes;
+mod restarted;
 mod scripts;
 mod world;

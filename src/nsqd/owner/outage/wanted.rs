@@ -183,7 +183,7 @@ impl Owner {
         // Only a member that can commit keeps an nsqd listed after a close, and without a quorum this member knows of none.
         let needs_session = !has_quorum && db.last_disconnect(id).is_some_and(Close::counts)
             || self.may_be_copy()
-            || self.inherited.is_emptied(id, db);
+            || self.inherited.is_restarted(id, db);
         if needs_session && self.wanted(id, db).is_none() {
             return true;
         }

@@ -22,9 +22,9 @@ use crate::nsqd::client::identity::{AddressKind, NsqdInfo};
 use crate::nsqd::client::lookupds::LookupdRequests;
 use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
-use crate::nsqd::visits::emptied::LoadedRegistry;
 use crate::nsqd::visits::environment::Environment;
 use crate::nsqd::visits::repair::slow_pauses::PAUSE_TIMEOUT;
+use crate::nsqd::visits::restarted::LoadedRegistry;
 use crate::nsqd::visits::scheduler::{PauseNote, Target};
 
 /// With the latency, this stays just below the client's timeout.
@@ -124,10 +124,10 @@ impl Environment for SimulatedEnvironment {
         self.world.wake();
     }
 
-    fn unlist_emptied(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
+    fn unlist_restarted(&self, id: ProducerId, connected_at: UnixMillis, now: UnixMillis) {
         self.world.wake();
         let member = &mut self.world.state().cluster.nodes[self.member].member;
-        member.owner.unlist_emptied(id, connected_at, now);
+        member.owner.unlist_restarted(id, connected_at, now);
     }
 
     fn set_adopts(&self, adopts: bool) {

@@ -41,7 +41,7 @@ pub(crate) trait LoadedRegistry: Sync {
 impl<E: Environment> Visits<E> {
     /// Unlists this member's emptied nsqds. Call it before the registry is served: until then there are no other visits, so
     /// the checks can use the files of all `max_visits`.
-    pub(crate) async fn unlist_emptied_nsqds(
+    pub(crate) async fn unlist_restarted_nsqds(
         &self,
         registry: &impl LoadedRegistry,
         max_visits: usize,
@@ -50,7 +50,7 @@ impl<E: Environment> Visits<E> {
         let nsqds = registry.read(|db| db.attached_producers(member));
         let checks = stream::iter(nsqds).for_each_concurrent(max_visits, |id| async move {
             let nsqd = join_host_port(&id.broadcast_address, id.tcp_port);
-            match self.unlist_if_emptied(registry, id).await {
+            match self.unlist_if_restarted(registry, id).await {
                 Ok(true) => tracing::info!(
                     nsqd,
                     "an nsqd has restarted without its channels, so it is listed only once it connects"
@@ -64,7 +64,7 @@ impl<E: Environment> Visits<E> {
     }
 
     /// Returns whether the nsqd is emptied.
-    async fn unlist_if_emptied(
+    async fn unlist_if_restarted(
         &self,
         registry: &impl LoadedRegistry,
         id: ProducerId,
@@ -92,14 +92,14 @@ impl<E: Environment> Visits<E> {
         }
         let stats = environment.stats(&client, None).await?;
         let found = channels_of(&stats);
-        let is_emptied = has_durable_channel(registry, &nsqd.id, |topic, channel| {
+        let is_restarted = has_durable_channel(registry, &nsqd.id, |topic, channel| {
             !found.contains(&(topic, channel))
         })
         .await;
-        if is_emptied {
-            environment.unlist_emptied(nsqd.id.clone(), check.last_connected_at, registry.now());
+        if is_restarted {
+            environment.unlist_restarted(nsqd.id.clone(), check.last_connected_at, registry.now());
         }
-        Ok(is_emptied)
+        Ok(is_restarted)
     }
 }
 

@@ -132,7 +132,7 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
         let checks = [0, 1, 2].map(|member| {
             let (visits, world) = (world.visits(member), world.clone());
             let registry = SimulatedEnvironment { world, member };
-            tokio::spawn(async move { visits.unlist_emptied_nsqds(&registry, MAX_VISITS).await })
+            tokio::spawn(async move { visits.unlist_restarted_nsqds(&registry, MAX_VISITS).await })
         });
         world.run_for(501).await;
         assert!(
