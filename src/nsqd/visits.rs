@@ -3,7 +3,7 @@
 //! - `repair` gives a topic its channels.
 //! - `adoption` adds this member to the lookupds of an nsqd whose members are all away, and withdraws it again.
 //! - `member_deletions` decides whether a channel that an nsqd has unregistered was deleted there for good. PURE.
-//! - `restarted` finds the nsqds that have lost their disks while no member ran.
+//! - `restarted` finds the nsqds that have restarted while no member ran.
 //!
 //! They share these parts:
 //!

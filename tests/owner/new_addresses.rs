@@ -470,7 +470,7 @@ fn a_copy_waits_for_the_nsqds_that_only_another_copy_has() {
 }
 
 #[test]
-fn an_emptied_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
+fn a_restarted_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
     let mut world = World::new(0, &[3], 0);
     world.expected = Expected::Anything;
     let restart = |world: &mut World, ids: &[MemberId], reconnect_ms| {
@@ -478,7 +478,7 @@ fn an_emptied_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
         ids.iter().for_each(|id| world.start(*id, reconnect_ms));
     };
     for id in world.ids() {
-        world.machine(id).nsqds = vec!["emptied".into(), "kept".into()];
+        world.machine(id).nsqds = vec!["restarted".into(), "kept".into()];
     }
     restart(&mut world, &[1, 2, 3], 0);
     world.run(3_000);
@@ -487,7 +487,7 @@ fn an_emptied_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
     let member = &mut world.machine(1).process.as_mut().unwrap().member;
     member
         .owner
-        .unlist_restarted(producer("emptied"), now - 1_000, now);
+        .unlist_restarted(producer("restarted"), now - 1_000, now);
     let hosts = world.hosts();
     for _ in 0..70 {
         assert_eq!(world.listings(1, &hosts), [[false; 2], [true; 2]]);

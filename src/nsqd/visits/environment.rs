@@ -97,10 +97,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
         topic: &str,
     ) -> impl Future<Output = Result<Option<Duration>, NsqdError>> + Send;
 
-    /// The nsqd's statistics, of one topic or of all.
+    /// The nsqd's statistics of one topic.
     fn stats(
         &self,
         client: &Self::Client,
-        topic: Option<&str>,
+        topic: &str,
     ) -> impl Future<Output = Result<NsqdStats, NsqdError>> + Send;
 }

@@ -203,13 +203,9 @@ impl Environment for LiveEnvironment {
         client.uptime(topic, MAX_SMALL_STATS_BYTES).await
     }
 
-    async fn stats(
-        &self,
-        client: &NsqdClient,
-        topic: Option<&str>,
-    ) -> Result<NsqdStats, NsqdError> {
+    async fn stats(&self, client: &NsqdClient, topic: &str) -> Result<NsqdStats, NsqdError> {
         match client
-            .stats_without_consumers(topic, MAX_SMALL_STATS_BYTES)
+            .stats_without_consumers(Some(topic), MAX_SMALL_STATS_BYTES)
             .await
         {
             Err(error @ NsqdError::ResponseTooLarge(_)) => {
@@ -218,7 +214,9 @@ impl Environment for LiveEnvironment {
                     self.large_stats_permits.acquire(),
                 );
                 let _permit = permit.await.map_err(|_| error)?;
-                client.stats_without_consumers(topic, MAX_STATS_BYTES).await
+                client
+                    .stats_without_consumers(Some(topic), MAX_STATS_BYTES)
+                    .await
             }
             stats => stats,
         }

@@ -1,24 +1,26 @@
-//! Finds the nsqds that have restarted with an empty disk while no member ran.
+//! Finds the nsqds that have restarted while no member ran.
 //!
-//! No member has seen such an nsqd stop, and it may connect only after 15 seconds. A consumer that is sent there meanwhile
-//! takes the waiting messages from the other channels. So if no other member has kept running, a starting member asks its
-//! own inherited nsqds before it serves its registry. `rules` decides, and this file sends the requests.
+//! No member has seen such an nsqd stop, and it may connect only after 15 seconds. If it has lost its disk, a consumer that is
+//! sent there meanwhile takes the waiting messages from the other channels. So if no other member has kept running, a starting
+//! member asks its own inherited nsqds for their uptime, before it serves its registry. It does not ask what they have kept,
+//! because large or busy nsqds would use up the time. `rules` decides, and this file sends the requests.
 
 mod rules;
 
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raftlookupd_raft::storage::registry::db::RegistrationDb;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
-use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::environment::Environment;
 use super::{Target, Visits};
 use crate::net::address::join_host_port;
 use crate::nsqd::client::NsqdError;
-use rules::{ChannelSearch, Check, channels_of};
+use crate::nsqd::client::identity::ExpectedProcess;
+use rules::Check;
 
 /// How long all checks together may delay the first lookups.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -39,8 +41,8 @@ pub(crate) trait LoadedRegistry: Sync {
 }
 
 impl<E: Environment> Visits<E> {
-    /// Unlists this member's emptied nsqds. Call it before the registry is served: until then there are no other visits, so
-    /// the checks can use the files of all `max_visits`.
+    /// Unlists this member's restarted nsqds. Call it before the registry is served: until then there are no other visits,
+    /// so the checks can use the files of all `max_visits`.
     pub(crate) async fn unlist_restarted_nsqds(
         &self,
         registry: &impl LoadedRegistry,
@@ -48,22 +50,32 @@ impl<E: Environment> Visits<E> {
     ) {
         let member = registry.member();
         let nsqds = registry.read(|db| db.attached_producers(member));
-        let checks = stream::iter(nsqds).for_each_concurrent(max_visits, |id| async move {
+        let mut remaining = nsqds.len();
+        let check = |id: ProducerId| async move {
             let nsqd = join_host_port(&id.broadcast_address, id.tcp_port);
             match self.unlist_if_restarted(registry, id).await {
                 Ok(true) => tracing::info!(
                     nsqd,
-                    "an nsqd has restarted without its channels, so it is listed only once it connects"
+                    "an nsqd has restarted, so it is listed only once it connects"
                 ),
                 Ok(false) => {}
-                Err(error) => tracing::debug!(nsqd, %error, "could not ask an nsqd for its channels"),
+                Err(error) => tracing::debug!(nsqd, %error, "could not ask an nsqd for its uptime"),
             }
+        };
+        let checks = stream::iter(nsqds).map(check).buffer_unordered(max_visits);
+        let counted = checks.for_each(|()| {
+            remaining -= 1;
+            ready(())
         });
-        // An nsqd that has not responded by then stays listed.
-        let _ = timeout(CHECK_TIMEOUT, checks).await;
+        if timeout(CHECK_TIMEOUT, counted).await.is_err() {
+            tracing::warn!(
+                nsqds = remaining,
+                "some nsqds were not asked in time, or have not responded, so they stay listed even if they have restarted"
+            );
+        }
     }
 
-    /// Returns whether the nsqd is emptied.
+    /// Returns whether the nsqd has restarted.
     async fn unlist_if_restarted(
         &self,
         registry: &impl LoadedRegistry,
@@ -78,43 +90,17 @@ impl<E: Environment> Visits<E> {
             return Ok(false);
         };
         let nsqd = &check.nsqd;
-        if !has_durable_channel(registry, &nsqd.id, |_, _| true).await {
-            return Ok(false);
-        }
-        let target = Target::new(&nsqd.id, &nsqd.info, &nsqd.remote_address, None);
+        let target = Target::new(&nsqd.id, &nsqd.info, &nsqd.remote_address, None)
+            .expecting(ExpectedProcess::Any);
         let client = environment
             .connect_beside(&target, check.other_nsqd_at_source.as_ref())
             .await?;
         // Before the request, so that a slow response cannot make the connection look older than the process.
         let now = registry.now();
-        if !check.has_restarted(environment.uptime(&client, NO_TOPIC).await?, now) {
-            return Ok(false);
-        }
-        let stats = environment.stats(&client, None).await?;
-        let found = channels_of(&stats);
-        let is_restarted = has_durable_channel(registry, &nsqd.id, |topic, channel| {
-            !found.contains(&(topic, channel))
-        })
-        .await;
-        if is_restarted {
+        let has_restarted = check.has_restarted(environment.uptime(&client, NO_TOPIC).await?, now);
+        if has_restarted {
             environment.unlist_restarted(nsqd.id.clone(), check.last_connected_at, registry.now());
         }
-        Ok(is_restarted)
-    }
-}
-
-/// Whether this member has recorded a durable channel of an nsqd that matches.
-async fn has_durable_channel(
-    registry: &impl LoadedRegistry,
-    id: &ProducerId,
-    matches: impl Fn(&str, &str) -> bool,
-) -> bool {
-    let (member, mut search) = (registry.member(), ChannelSearch::default());
-    loop {
-        if let Some(is_found) = registry.read(|db| search.step(member, id, db, &matches)) {
-            return is_found;
-        }
-        // The timeout can end the search only here.
-        yield_now().await;
+        Ok(has_restarted)
     }
 }

@@ -1,4 +1,4 @@
-//! Tests which inherited nsqds a starting member asks whether they have lost their disks.
+//! Tests which inherited nsqds a starting member asks whether they have restarted.
 
 use std::time::Duration;
 
@@ -26,29 +26,24 @@ fn listed_addresses(member: &Member) -> Vec<String> {
 }
 
 #[test]
-fn only_an_nsqd_that_has_restarted_without_its_channels_is_unlisted() {
+fn only_an_nsqd_that_says_that_it_has_restarted_is_unlisted_until_it_connects() {
     let mut member = Member::start_single(&[]);
-    let uptimes = [0, 0, 3_600, 0].map(Duration::from_secs);
-    let [emptied, with_disk, running, silent] = uptimes.map(|it| start_nsqd(&member, it));
+    let uptimes = [0, 3_600, 0].map(Duration::from_secs);
+    let [restarted, running, silent] = uptimes.map(|it| start_nsqd(&member, it));
     silent.hang();
-    for nsqd in [&emptied, &running] {
-        nsqd.state().topics.clear();
-    }
     // On a starved machine, a response can take longer than the member waits.
-    wait_until("the first lookup omits the emptied nsqd", || {
+    wait_until("the first lookup omits the restarted nsqd", || {
         member.terminate();
         member.start_and_wait();
         let listed = listed_addresses(&member);
-        for nsqd in [&with_disk, &running, &silent] {
+        for nsqd in [&running, &silent] {
             assert!(listed.contains(&nsqd.address), "{listed:?}");
         }
-        !listed.contains(&emptied.address)
+        !listed.contains(&restarted.address) && member.log().contains("they have restarted nsqds=1")
     });
-    assert!(!emptied.was_changed());
-    emptied.state().disconnect();
-    emptied.state().create("orders", "billing");
-    emptied.reconnect(&member);
-    assert!(listed_addresses(&member).contains(&emptied.address));
+    assert!(!restarted.was_changed());
+    restarted.reconnect(&member);
+    assert!(listed_addresses(&member).contains(&restarted.address));
 }
 
 #[test]

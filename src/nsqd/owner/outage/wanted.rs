@@ -18,7 +18,7 @@
 //! | the nsqd has closed its last session here | yes, with all its topics, as at an nsqlookupd |
 //! | the same, and it or a successor has connected since | yes, until the new session registers the topic |
 //! | there is no quorum, the registry has a close that still counts, and the nsqd has no live session here | yes, with all its topics |
-//! | this member may be a copy, or has found the nsqd emptied, and the nsqd has no live session here | yes, with all its topics |
+//! | this member may be a copy, or has found that the nsqd has restarted, and the nsqd has no live session here | yes, with all its topics |
 //! | otherwise, for example after the session has ended by this member's own decision or restart | no, because nobody saw the nsqd stop |
 
 use std::collections::BTreeSet;

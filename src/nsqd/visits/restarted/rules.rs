@@ -1,30 +1,17 @@
-//! Decides whether an inherited nsqd has restarted with an empty disk. PURE.
-//!
-//! The first row that applies decides:
+//! Decides whether an inherited nsqd has restarted. PURE.
 //!
 //! | the nsqd | is |
 //! |---|---|
-//! | has no recorded durable channel, so that no messages can be missed | not asked |
 //! | does not respond, or does not state its uptime | still listed, so that a firewall hides nobody |
-//! | has been running since it last connected to any member | still listed, even if somebody has deleted a channel there |
-//! | has all its recorded durable channels | still listed, because it has kept its disk |
-//! | otherwise | emptied, and counts as closed |
+//! | has been running since it last connected to any member | still listed |
+//! | is newer than that connection | counted as closed, whatever its disk holds |
 
-use std::collections::HashSet;
 use std::time::Duration;
 
-use raftlookupd_raft::storage::registry::db::{
-    OwnedProducer, RegistrationDb, SharedRegistrationKey,
-};
-use raftlookupd_raft::storage::registry::values::{
-    HttpOrigin, MemberId, ProducerId, UnixMillis, is_ephemeral,
-};
+use raftlookupd_raft::storage::registry::db::{OwnedProducer, RegistrationDb};
+use raftlookupd_raft::storage::registry::values::{HttpOrigin, MemberId, ProducerId, UnixMillis};
 
-use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::visits::repair::rules::has_restarted;
-
-/// How many of an nsqd's names one step of a search examines.
-const NAMES_PER_STEP: usize = 128;
 
 /// What a member knows about one nsqd that it may ask.
 #[derive(Debug)]
@@ -57,47 +44,6 @@ impl Check {
     }
 }
 
-/// Searches the durable channels that a member has recorded for an nsqd, in steps of bounded work. One topic would not be
-/// enough, because a consumer that subscribes directly creates its topic and channel again.
-#[derive(Debug, Default)]
-pub(super) struct ChannelSearch {
-    cursor: Option<SharedRegistrationKey>,
-}
-
-impl ChannelSearch {
-    /// Returns whether any topic and channel match, once that is known.
-    pub(super) fn step(
-        &mut self,
-        member: MemberId,
-        id: &ProducerId,
-        db: &RegistrationDb,
-        matches: impl Fn(&str, &str) -> bool,
-    ) -> Option<bool> {
-        let names = db.recorded_claims_after(member, id, self.cursor.as_ref(), NAMES_PER_STEP);
-        let is_found = names
-            .iter()
-            .filter_map(|(topic, channel)| Some((topic, channel.as_ref()?)))
-            .any(|(topic, channel)| {
-                !is_ephemeral(topic) && !is_ephemeral(channel) && matches(topic, channel)
-            });
-        self.cursor = names.last().cloned();
-        (is_found || names.len() < NAMES_PER_STEP).then_some(is_found)
-    }
-}
-
-/// All channels in an nsqd's statistics, each with its topic.
-pub(super) fn channels_of(stats: &NsqdStats) -> HashSet<(&str, &str)> {
-    let topics = stats.topics.iter();
-    topics
-        .flat_map(|topic| {
-            topic
-                .channels
-                .iter()
-                .map(|channel| (&*topic.name, &*channel.name))
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use raftlookupd_raft::storage::event::{Event, MemberBatch, Proposal};
@@ -112,10 +58,10 @@ mod tests {
         }
     }
 
-    /// Records an nsqd with these names at a member that has no others. It connects after ten seconds times the member's id.
-    fn connect(db: &mut RegistrationDb, member: MemberId, host: &str, ip: &str, names: &[&str]) {
+    /// Records an nsqd at a member that has no others. It connects after ten seconds times the member's id.
+    fn connect(db: &mut RegistrationDb, member: MemberId, host: &str, ip: &str) {
         let at = member * 10_000;
-        let mut events = vec![Event::Attach {
+        let events = vec![Event::Attach {
             producer: nsqd(host),
             remote_address: format!("{ip}:5000"),
             info: PeerInfo {
@@ -124,14 +70,6 @@ mod tests {
             },
             at,
         }];
-        events.extend(names.iter().map(|name| {
-            let mut parts = name.split('/').map(String::from);
-            Event::Claim {
-                producer: nsqd(host),
-                topic: parts.next().unwrap(),
-                channel: parts.next(),
-            }
-        }));
         let proposal = Proposal {
             batches: vec![MemberBatch {
                 member,
@@ -145,12 +83,12 @@ mod tests {
         db.apply(&proposal).unwrap();
     }
 
-    /// The check of member 1, if the nsqd has registered these names at members 1 and 2.
-    fn check_of(names: &[&str]) -> Option<Check> {
+    /// The check of member 1, if the nsqd has connected to members 1 and 2.
+    fn first_members_check() -> Check {
         let mut db = RegistrationDb::new();
-        connect(&mut db, 1, "h1", "10.0.0.1", names);
-        connect(&mut db, 2, "h1", "10.0.0.2", names);
-        Check::plan(1, nsqd("h1"), &db)
+        connect(&mut db, 1, "h1", "10.0.0.1");
+        connect(&mut db, 2, "h1", "10.0.0.2");
+        Check::plan(1, nsqd("h1"), &db).unwrap()
     }
 
     #[test]
@@ -161,7 +99,7 @@ mod tests {
             (2, "h2", "10.0.0.2", None),
             (3, "h3", "10.0.0.1", Some(nsqd("h3"))),
         ] {
-            connect(&mut db, member, host, ip, &["orders/billing"]);
+            connect(&mut db, member, host, ip);
             let check = Check::plan(1, nsqd("h1"), &db).unwrap();
             assert_eq!(check.other_nsqd_at_source, expected, "{host}");
         }
@@ -169,13 +107,13 @@ mod tests {
 
     #[test]
     fn a_member_asks_at_the_source_address_that_it_has_seen_itself() {
-        let check = check_of(&["orders/billing"]).unwrap();
+        let check = first_members_check();
         assert_eq!(check.nsqd.remote_address, "10.0.0.1:5000");
     }
 
     #[test]
     fn a_process_that_has_connected_to_any_member_has_not_restarted() {
-        let check = check_of(&["orders/billing"]).unwrap();
+        let check = first_members_check();
         for (uptime, expected) in [
             (Some(5), true),
             (Some(15), false),

@@ -232,12 +232,12 @@ impl Environment for SimulatedEnvironment {
     async fn stats(
         &self,
         client: &SimulatedClient,
-        only_topic: Option<&str>,
+        only_topic: &str,
     ) -> Result<NsqdStats, NsqdError> {
         let mut deletion_ends_at = Instant::now();
         let stats = |nsqd: &mut Nsqd| {
             let mut topics = nsqd.topics.clone();
-            topics.retain(|name, _| only_topic.is_none_or(|only| only == name));
+            topics.retain(|name, _| name == only_topic);
             // nsqd collects its channels first, and then waits for the one that it is deleting.
             if let Some((deleting, channel, ends_at)) = &nsqd.slow_deletion
                 && let Some(topic) = topics.get_mut(deleting)
@@ -249,7 +249,7 @@ impl Environment for SimulatedEnvironment {
             let topics = Vec::from_iter(topics.iter().map(|(name, topic)| topic.stats(name)));
             Ok(serde_json::from_value(json!({ "topics": topics })).unwrap())
         };
-        let request = format!("stats {}", only_topic.unwrap_or_default());
+        let request = format!("stats {only_topic}");
         let response = client.request(request, stats).await;
         sleep_until(deletion_ends_at).await;
         response

@@ -1,7 +1,7 @@
 //! Checks in seeded histories what the members list after a whole site has restarted.
 //!
-//! Within half a second, they unlist exactly the nsqds that have restarted without a durable channel and say so in time. No
-//! channel of such an nsqd misses a message.
+//! Within half a second, they unlist exactly the nsqds that have restarted and say so in time. They ask for nothing
+//! but the uptime, and no channel of such an nsqd misses a message.
 
 use std::time::Duration;
 
@@ -18,12 +18,10 @@ use super::world::{MAX_VISITS, World};
 enum Fate {
     /// An operator deletes a channel there.
     KeepsRunning,
-    /// It loses only its ephemeral topics and channels.
     KeepsDisk,
     /// Its topic is missing until the first message.
     LosesDisk,
-    /// Consumers that subscribe directly create all channels again, apart from one.
-    LosesDiskBesideSidecar,
+    LosesDiskAndIsUpgraded,
     /// It has connected again, so that only a repair may deal with it.
     KeepsDiskAndConnects,
     LosesDiskAndHangs,
@@ -34,7 +32,7 @@ const FATES: [Fate; 7] = [
     Fate::KeepsRunning,
     Fate::KeepsDisk,
     Fate::LosesDisk,
-    Fate::LosesDiskBesideSidecar,
+    Fate::LosesDiskAndIsUpgraded,
     Fate::KeepsDiskAndConnects,
     Fate::LosesDiskAndHangs,
     Fate::LosesDiskAndIsSlow,
@@ -42,7 +40,10 @@ const FATES: [Fate; 7] = [
 
 impl Fate {
     fn is_unlisted(self) -> bool {
-        matches!(self, Fate::LosesDisk | Fate::LosesDiskBesideSidecar)
+        matches!(
+            self,
+            Fate::KeepsDisk | Fate::LosesDisk | Fate::LosesDiskAndIsUpgraded
+        )
     }
 
     fn strike(self, world: &World, nsqd: usize) {
@@ -51,23 +52,9 @@ impl Fate {
             return nsqd.delete("orders", Some("audit"));
         }
         nsqd.restart();
-        nsqd.topics.retain(|name, _| !name.ends_with("#ephemeral"));
-        for topic in nsqd.topics.values_mut() {
-            topic
-                .channels
-                .retain(|name, _| !name.ends_with("#ephemeral"));
-        }
-        match self {
-            Fate::KeepsRunning | Fate::KeepsDisk | Fate::KeepsDiskAndConnects => {}
-            Fate::LosesDiskBesideSidecar => {
-                // Its topic has another channel, and another topic has a channel of its name.
-                nsqd.topics
-                    .get_mut("refunds")
-                    .unwrap()
-                    .channels
-                    .remove("audit");
-            }
-            _ => nsqd.topics.clear(),
+        nsqd.version += u32::from(self == Fate::LosesDiskAndIsUpgraded);
+        if !matches!(self, Fate::KeepsDisk | Fate::KeepsDiskAndConnects) {
+            nsqd.topics.clear();
         }
         nsqd.fault = match self {
             Fate::LosesDiskAndHangs => Fault::Hangs,
@@ -77,24 +64,10 @@ impl Fate {
     }
 }
 
-/// Starts an nsqd that has other topics before and after `orders`. Returns its members.
+/// Returns the nsqd's members.
 fn start_nsqd(world: &World, random: &mut Random) -> Vec<usize> {
     let nsqd = world.add_nsqd(Fault::None);
-    // More than one step of the search may be needed to reach a durable channel.
-    let tails =
-        Vec::from_iter((0..random.pick(&[0, 1, 1, 130])).map(|it| format!("tail{it}#ephemeral")));
-    let mut state = world.state();
-    state.nsqds[nsqd].create_topic("alerts", &Vec::from_iter(tails.iter().map(String::as_str)));
-    for topic in ["audit", "jobs#ephemeral", "prices"]
-        .into_iter()
-        .filter(|_| random.percent_chance(60))
-    {
-        state.nsqds[nsqd].create_topic(topic, &["archive"]);
-    }
-    for topic in ["orders", "refunds"] {
-        state.nsqds[nsqd].create_topic(topic, &["billing", "audit"]);
-    }
-    drop(state);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
     let members = Vec::from_iter(random.index(MEMBERS)..MEMBERS);
     members
         .iter()
@@ -103,7 +76,7 @@ fn start_nsqd(world: &World, random: &mut Random) -> Vec<usize> {
 }
 
 #[test]
-fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
+fn only_the_nsqds_that_have_restarted_are_unlisted_and_in_time() {
     for_each_seed(async |seed| {
         let (world, mut random) = (
             World::start(seed, "orders/billing orders/audit"),
@@ -128,7 +101,9 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
             .iter()
             .for_each(|member| world.connect_to(connected, *member));
         world.run_for(1_000).await;
-        world.state().nsqds[connected].requests.clear();
+        for nsqd in &mut world.state().nsqds {
+            nsqd.requests.clear();
+        }
         let checks = [0, 1, 2].map(|member| {
             let (visits, world) = (world.visits(member), world.clone());
             let registry = SimulatedEnvironment { world, member };
@@ -147,7 +122,12 @@ fn only_the_nsqds_that_have_lost_a_durable_channel_are_unlisted_and_in_time() {
                 let is_listed = world.state().is_listed(member, nsqd, "orders");
                 assert_ne!(is_listed, fate.is_unlisted(), "{fate:?} at member {member}");
             }
-            if *fate == Fate::LosesDisk {
+            let requests = world.state().nsqds[nsqd].requests.clone();
+            assert!(
+                requests.iter().all(|it| it == "info" || it == "uptime"),
+                "{requests:?}"
+            );
+            if fate.is_unlisted() {
                 world.state().nsqds[nsqd].create_topic("orders", &[]);
             }
         }
