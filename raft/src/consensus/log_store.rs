@@ -13,6 +13,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use raftlookupd_storage::encoding::{decode, encode};
+use raftlookupd_storage::event::{Event, MemberBatch, Proposal};
 use raftlookupd_storage::registry::values::MemberId;
 use raftlookupd_storage::snapshot::SnapshotFiles;
 use raftlookupd_storage::wal::{RaftLog, StoredVote};
@@ -460,9 +461,23 @@ fn storage_error(verb: ErrorVerb, error: raftlookupd_storage::Error) -> StorageE
     StorageIOError::new(ErrorSubject::Logs, verb, AnyError::error(&error)).into()
 }
 
-/// Limits the cache, by the encoded size of its entries. Larger entries are not cached, because they take several times
-/// as much memory when decoded.
-const MAX_CACHED_BYTES: usize = 1024 * 1024;
+/// Limits the cache, by the memory that its entries take. A member that is short of memory relies on deletions to free
+/// some, and a decoded deletion is many times larger than an encoded one.
+const MAX_CACHED_BYTES: usize = 2 * 1024 * 1024;
+
+/// Estimates the memory of an entry. Its encoded length stands for its strings.
+fn decoded_size(entry: &Entry, length: usize) -> usize {
+    let mut size = size_of::<Entry>() + length;
+    if let EntryPayload::Normal(proposal) = &entry.payload {
+        let batches = proposal.batches.iter();
+        let events = batches.map(|batch| batch.events.capacity()).sum::<usize>()
+            + proposal.leader_events.capacity();
+        size += size_of::<Proposal>()
+            + proposal.batches.capacity() * size_of::<MemberBatch>()
+            + events * size_of::<Event>();
+    }
+    size
+}
 
 /// Caches the last entries, without gaps. Every entry is read several times right after it was appended: once for each
 /// follower, and once to apply it. Without the cache, each reader would read and decode the entry again.
@@ -470,6 +485,7 @@ const MAX_CACHED_BYTES: usize = 1024 * 1024;
 struct RecentEntries {
     /// Each with its encoded length.
     entries: VecDeque<(usize, Entry)>,
+    /// The sum of their decoded sizes.
     bytes: usize,
 }
 
@@ -480,12 +496,12 @@ impl RecentEntries {
         if end.is_some_and(|end| end != index(&entry)) {
             *self = RecentEntries::default();
         }
-        self.bytes += length;
+        self.bytes += decoded_size(&entry, length);
         self.entries.push_back((length, entry));
         while self.bytes > MAX_CACHED_BYTES
-            && let Some((length, _)) = self.entries.pop_front()
+            && let Some((length, oldest)) = self.entries.pop_front()
         {
-            self.bytes -= length;
+            self.bytes -= decoded_size(&oldest, length);
         }
     }
 
@@ -521,7 +537,11 @@ impl RecentEntries {
 
     fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.entries.retain(|(_, entry)| keep(index(entry)));
-        self.bytes = self.entries.iter().map(|(length, _)| length).sum();
+        self.bytes = self
+            .entries
+            .iter()
+            .map(|(length, entry)| decoded_size(entry, *length))
+            .sum();
     }
 }
 
@@ -657,6 +677,39 @@ mod tests {
         assert!(log.read_state.leases().grant(2, 2, now));
     }
 
+    /// The decoded size of a blank entry of 100 bytes.
+    const SIZE: usize = size_of::<Entry>() + 100;
+
+    #[test]
+    fn short_events_count_with_the_memory_that_they_take() {
+        let mut recent = RecentEntries::default();
+        for index in 0..100 {
+            let proposal = Proposal {
+                batches: vec![MemberBatch {
+                    member: 1,
+                    incarnation: 1,
+                    sequence: index,
+                    at: 0,
+                    events: vec![Event::Sweep; 500],
+                }],
+                leader_events: vec![Event::Sweep; 500],
+            };
+            let payload = EntryPayload::Normal(Arc::new(proposal));
+            recent.push(
+                Entry {
+                    payload,
+                    ..blank_entry(index)
+                },
+                1_000,
+            );
+        }
+        let held = recent.entries.len() * 1_000 * size_of::<Event>();
+        assert!(
+            (MAX_CACHED_BYTES / 2..=MAX_CACHED_BYTES).contains(&held),
+            "{held}"
+        );
+    }
+
     /// Entries 10 to 14, of 100 bytes each.
     fn five_entries() -> RecentEntries {
         let mut recent = RecentEntries::default();
@@ -694,17 +747,20 @@ mod tests {
         recent.truncate(13);
         recent.purge(10);
         assert_eq!(read(&recent, 11, 99, 1000), Some(vec![11, 12]));
-        assert_eq!((read(&recent, 10, 99, 1000), recent.bytes), (None, 200));
+        assert_eq!(
+            (read(&recent, 10, 99, 1000), recent.bytes),
+            (None, 2 * SIZE)
+        );
         // The log continues elsewhere after a snapshot was installed.
         recent.push(blank_entry(50), 100);
         assert_eq!(read(&recent, 50, 99, 1000), Some(vec![50]));
-        assert_eq!(recent.bytes, 100);
+        assert_eq!(recent.bytes, SIZE);
     }
 
     #[test]
     fn memory_is_bounded() {
         let mut recent = five_entries();
-        recent.push(blank_entry(15), MAX_CACHED_BYTES - 250);
+        recent.push(blank_entry(15), MAX_CACHED_BYTES - 3 * SIZE + 50);
         assert_eq!(read(&recent, 13, 99, usize::MAX), Some(vec![13, 14, 15]));
         assert_eq!(read(&recent, 12, 99, usize::MAX), None);
         recent.push(blank_entry(16), MAX_CACHED_BYTES + 1);
