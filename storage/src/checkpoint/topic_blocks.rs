@@ -299,6 +299,10 @@ impl TopicIndex {
     /// Records that a topic was removed. Returns whether it was stored.
     fn remove(&mut self, topic: &str) -> bool {
         let removed = self.locations.remove(topic);
+        // A member that is short of memory relies on deletions to free some.
+        if self.locations.len() < self.locations.capacity() / 4 {
+            self.locations.shrink_to_fit();
+        }
         self.live_bytes -= removed.map_or(0, |removed| removed.length);
         removed.is_some()
     }
@@ -433,6 +437,17 @@ mod tests {
         let read = |number| rows.read(number);
         let loaded = TopicIndex::load(index.blocks(), read, visit).unwrap();
         (loaded, found)
+    }
+
+    #[test]
+    fn the_index_frees_the_memory_of_removed_topics() {
+        let (mut index, rows) = (TopicIndex::default(), Rows::default());
+        for (count, value) in [(1_000, Some(vec![1])), (990, None)] {
+            let topics = (0..count).map(|it| Ok((format!("topic-{it}").into(), value.clone())));
+            rows.apply(index.write(topics, |number| rows.read(number)).unwrap());
+        }
+        assert_eq!(contents(&index, &rows).len(), 10);
+        assert!(index.locations.capacity() < 100);
     }
 
     /// Topics that change, disappear and return, some of them large, with restarts in between.
