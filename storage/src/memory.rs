@@ -22,8 +22,20 @@ pub fn used_bytes() -> Option<u64> {
 
 /// The memory of the machine in bytes, or the cgroup limit of the service or container if that is lower.
 pub fn total_bytes() -> Option<u64> {
-    let machine = parse_proc_size("MemTotal:", &read_to_string("/proc/meminfo").ok()?)?;
-    Some(cgroup_limit().map_or(machine, |limit| limit.min(machine)))
+    lowest_known_total(
+        &read_to_string("/proc/meminfo").unwrap_or_default(),
+        cgroup_limit(),
+    )
+}
+
+/// A hardened service cannot read `/proc/meminfo`, and some containers find it empty, or with a total of 0.
+fn lowest_known_total(meminfo: &str, cgroup_limit: Option<u64>) -> Option<u64> {
+    let totals = [parse_proc_size("MemTotal:", meminfo), cgroup_limit];
+    totals
+        .into_iter()
+        .flatten()
+        .filter(|bytes| *bytes > 0)
+        .min()
 }
 
 /// The lowest memory limit of this process's cgroup and its ancestors.
@@ -71,6 +83,20 @@ mod tests {
     fn used_memory_is_below_total_memory() {
         let (used, total) = (used_bytes().unwrap(), total_bytes().unwrap());
         assert!(0 < used && used < total, "{used} of {total}");
+    }
+
+    #[test]
+    fn either_total_is_enough_and_the_lower_one_counts() {
+        for (meminfo, cgroup, expected) in [
+            ("MemTotal: 2 kB", Some(1024), Some(1024)),
+            ("MemTotal: 2 kB", Some(4096), Some(2048)),
+            ("MemTotal: 2 kB", None, Some(2048)),
+            ("MemTotal: 0 kB", Some(1024), Some(1024)),
+            ("", Some(1024), Some(1024)),
+            ("", None, None),
+        ] {
+            assert_eq!(lowest_known_total(meminfo, cgroup), expected, "{meminfo}");
+        }
     }
 
     #[test]
