@@ -29,7 +29,7 @@ static ALLOCATOR_OPTIONS: &[u8; 75] =
 #[cfg(feature = "profiles")]
 pub(crate) fn start_allocator_thread() {
     use tikv_jemalloc_ctl::{background_thread, max_background_threads};
-    // jemalloc has no such thread on macOS or with musl.
+    // jemalloc has no such thread on macOS.
     if let Err(error) =
         max_background_threads::write(1).and_then(|()| background_thread::write(true))
     {

@@ -199,7 +199,7 @@ impl Alarm {
                  there are not committed until files are deleted"
             ),
             Alarm::NoMemory => format!(
-                "the memory of {member} is almost full: delete topics, or give the member more memory"
+                "the memory of {member} is almost full: delete topics, or give the member more memory. If this lasts after the deletions, restart the member, which frees fragmented memory"
             ),
             Alarm::LeaderNoSpace => "the leader's disk or memory is almost full".into(),
             Alarm::DiskHangs => format!("a disk sync at {member} hangs: check its disk"),

@@ -269,7 +269,7 @@ impl ResourceLimits {
                 used,
                 limit = max_bytes,
                 "memory almost full: this member refuses writes other than deletes; delete topics, or give \
-                 it more memory"
+                 it more memory; if this lasts after the deletions, a restart frees fragmented memory"
             ),
             (true, false) => tracing::info!(used, "memory regained: writes are accepted again"),
             _ => {}
