@@ -35,7 +35,8 @@ use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::text::toml_file::explain_wrapped_secret;
 use crate::text::user_file::{decode, decode_secret};
-use reload::{Loaded, ParseResult, Reload, Reloadable};
+use pem::{TlsFile, TlsFileError};
+use reload::{FileError, Loaded, ParseResult, Reload, Reloadable};
 use socket::{ClientTlsAcceptor, PeerTlsTransport};
 
 /// How the interfaces of a member are protected.
@@ -77,6 +78,7 @@ impl InterfaceSecurity {
             let host = socket::server_name(&config.peer_broadcast_address(0)).ok();
             let current = security.watch(files, metrics, move |contents, previous| {
                 tls::peer_config(contents, host.as_ref(), previous, UnixTime::now())
+                    .map_err(|error| locate(error, contents))
             })?;
             security.peers.transport = Some(Arc::new(PeerTlsTransport(current)));
         }
@@ -84,6 +86,7 @@ impl InterfaceSecurity {
             let files = flagged_files(files, TLS_FLAGS);
             let current = security.watch(files, metrics, |contents, previous| {
                 tls::server_config(contents, previous, UnixTime::now())
+                    .map_err(|error| locate(error, contents))
             })?;
             security.client_tls = Some(ClientTlsAcceptor(current));
         }
@@ -130,6 +133,7 @@ impl InterfaceSecurity {
                 identity,
                 UnixTime::now(),
             )
+            .map_err(|error| locate(error, contents))
         })
     }
 
@@ -157,7 +161,7 @@ fn parse_cluster_secret(text: &str) -> ParseResult<ClusterSecret> {
     // A valid file gets no hint, because any edit of it would change the secret.
     ClusterSecret::parse(text)
         .map(Loaded::new)
-        .map_err(|reason| explain_wrapped_secret(text).unwrap_or(reason))
+        .map_err(|reason| explain_wrapped_secret(text).unwrap_or(reason).into())
 }
 
 fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseResult<AccessRules> {
@@ -169,6 +173,19 @@ fn parse_access_rules(contents: &[Vec<u8>], _: Option<&AccessRules>) -> ParseRes
         warning,
         ..Loaded::new(rules)
     })
+}
+
+/// Finds the file that is at fault. A certificate and its key come first, and a CA file comes last.
+fn locate(error: TlsFileError, contents: &[Vec<u8>]) -> FileError {
+    let index = match error.file {
+        TlsFile::Certificate => 0,
+        TlsFile::Key => 1,
+        TlsFile::Ca => contents.len().saturating_sub(1),
+    };
+    FileError {
+        index,
+        reason: error.reason,
+    }
 }
 
 fn first_file(contents: &[Vec<u8>]) -> &[u8] {

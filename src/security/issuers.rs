@@ -17,7 +17,8 @@ pub(crate) struct TrustedCa {
 
 impl TrustedCa {
     pub(crate) fn parse_all(ca_file: &str) -> Result<Vec<TrustedCa>, String> {
-        let authorities = Authorities::parse(ca_file.as_bytes())?;
+        let authorities =
+            Authorities::parse(ca_file.as_bytes()).map_err(|error| error.to_string())?;
         let cas = zip(&authorities.roots.roots, &authorities.certificates).filter_map(
             |(anchor, certificate)| {
                 Some(TrustedCa {

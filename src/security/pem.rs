@@ -5,6 +5,7 @@
 //! a file for its own ports if it cannot use every certificate in it, because the operator would take all of them to
 //! be in use.
 
+use std::fmt;
 use std::sync::Arc;
 
 use pem::Pem;
@@ -21,6 +22,41 @@ const END_MARKER: &str = "-----END ";
 /// The certificates of a file. It is never empty.
 pub(super) type Certificates = Vec<CertificateDer<'static>>;
 
+/// One of the files of a TLS configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TlsFile {
+    Certificate,
+    Key,
+    Ca,
+}
+
+impl TlsFile {
+    pub(super) fn error(self, reason: impl ToString) -> TlsFileError {
+        TlsFileError {
+            file: self,
+            reason: reason.to_string(),
+        }
+    }
+}
+
+/// Why a file cannot be used. Only the caller knows the file's flag and path.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TlsFileError {
+    pub(crate) file: TlsFile,
+    pub(crate) reason: String,
+}
+
+impl fmt::Display for TlsFileError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let file = match self.file {
+            TlsFile::Certificate => "certificate",
+            TlsFile::Key => "key",
+            TlsFile::Ca => "CA",
+        };
+        write!(formatter, "the {file} file: {}", self.reason)
+    }
+}
+
 /// A certificate, followed by those of its issuers, and its private key.
 pub(super) struct Identity {
     pub(super) certificate: CertificateDer<'static>,
@@ -34,24 +70,31 @@ impl Identity {
         certificate_file: &[u8],
         key_file: &[u8],
         provider: &CryptoProvider,
-    ) -> Result<Identity, String> {
+    ) -> Result<Identity, TlsFileError> {
         let mut chain = parse_certificates(certificate_file)
-            .map_err(|reason| format!("the certificate file: {reason}"))?;
+            .map_err(|reason| TlsFile::Certificate.error(reason))?;
         let mut keys = parse_blocks(key_file)
             .into_iter()
             .flatten()
             .filter_map(to_key);
-        let key = keys.next().ok_or(
-            "the key file: it has no private key: it must be a PEM file, without a password",
-        )?;
+        let key = keys.next().ok_or_else(|| {
+            TlsFile::Key
+                .error("it has no private key: it must be a PEM file in UTF-8, without a password")
+        })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
-            "the key file: its key is damaged or of an unsupported type, such as P-521: use P-256, P-384, \
-             Ed25519, or RSA with 2048 to 4096 bits"
+            TlsFile::Key.error(
+                "its key is damaged or of an unsupported type, such as P-521: use P-256, P-384, Ed25519, or RSA with \
+                 2048 to 4096 bits",
+            )
         })?;
         let certified = CertifiedKey::new(chain.clone(), key);
-        certified
-            .keys_match()
-            .map_err(|error| describe_own_error(&error))?;
+        certified.keys_match().map_err(|error| {
+            let file = match error {
+                rustls::Error::InconsistentKeys(_) => TlsFile::Key,
+                _ => TlsFile::Certificate,
+            };
+            file.error(describe_own_error(&error))
+        })?;
         Ok(Identity {
             certificate: chain.remove(0),
             intermediates: chain,
@@ -69,7 +112,7 @@ pub(super) struct Authorities {
 
 impl Authorities {
     /// Parses a CA file.
-    pub(super) fn parse(file: &[u8]) -> Result<Authorities, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<Authorities, TlsFileError> {
         let mut roots = RootCertStore::empty();
         let certificates = require_all(add_cas(file, &mut roots)).map_err(ca_file_error)?;
         Ok(Authorities {
@@ -95,7 +138,7 @@ impl TrustedCas {
     }
 
     /// Skips the blocks that cannot be used, because the system's list may have some, which the user cannot remove.
-    pub(super) fn parse(file: &[u8]) -> Result<TrustedCas, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<TrustedCas, TlsFileError> {
         let mut roots = RootCertStore::empty();
         let mut blocks = add_cas(file, &mut roots);
         if !roots.is_empty() {
@@ -108,7 +151,7 @@ impl TrustedCas {
     }
 
     /// Describes the blocks that [`TrustedCas::parse`] skips.
-    pub(super) fn skipped_blocks(file: &[u8]) -> Vec<String> {
+    pub(super) fn skipped_blocks(file: &[u8]) -> Vec<TlsFileError> {
         let mut roots = RootCertStore::empty();
         let blocks = add_cas(file, &mut roots);
         // Without any CA, the file is refused as a whole.
@@ -117,8 +160,8 @@ impl TrustedCas {
     }
 }
 
-fn ca_file_error(reason: String) -> String {
-    format!("the CA file: {reason}")
+fn ca_file_error(reason: String) -> TlsFileError {
+    TlsFile::Ca.error(reason)
 }
 
 /// Returns the certificates of a file, or the first reason why one cannot be used.

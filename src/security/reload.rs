@@ -42,7 +42,22 @@ impl<T> Loaded<T> {
     }
 }
 
-pub(super) type ParseResult<T> = std::result::Result<Loaded<T>, String>;
+/// Why a value cannot be loaded.
+#[derive(Debug)]
+pub(super) struct FileError {
+    /// The position of the file that is at fault.
+    pub(super) index: usize,
+    pub(super) reason: String,
+}
+
+/// For a value that has only one file.
+impl From<String> for FileError {
+    fn from(reason: String) -> FileError {
+        FileError { index: 0, reason }
+    }
+}
+
+pub(super) type ParseResult<T> = std::result::Result<Loaded<T>, FileError>;
 
 /// Parses a value from the contents of its files. At a reload, it also gets the value that would be replaced.
 type ParseFn<T> = dyn Fn(&[Vec<u8>], Option<&T>) -> ParseResult<T> + Send;
@@ -78,7 +93,7 @@ impl<T: Send + Sync> Reloadable<T> {
         unusable_files: &UnusableFiles,
         parse: impl Fn(&[Vec<u8>], Option<&T>) -> ParseResult<T> + Send + 'static,
     ) -> Result<Self> {
-        let file_error = |index: usize, reason: String| {
+        let file_error = |FileError { index, reason }| {
             let (flag, file) = files.get(index).cloned().unwrap_or_default();
             Error::SettingFile {
                 flag,
@@ -86,9 +101,8 @@ impl<T: Send + Sync> Reloadable<T> {
                 reason,
             }
         };
-        let contents = read_files(&files, user_file::read)
-            .map_err(|(index, reason)| file_error(index, reason))?;
-        let loaded = parse(&contents, None).map_err(|reason| file_error(0, reason))?;
+        let contents = read_files(&files, user_file::read).map_err(file_error)?;
+        let loaded = parse(&contents, None).map_err(file_error)?;
         for (flag, file) in &files {
             user_file::log_if_read_once(flag, file);
         }
@@ -123,27 +137,44 @@ impl<T: Send + Sync> Reloadable<T> {
         }
     }
 
-    /// The flag and the path of each file that has changed, as fields for the log. If the files in use were put back,
-    /// they are compared with the refused ones.
-    fn changed_files(&self, found: &Fingerprints) -> (String, String) {
+    /// The positions of the files that have changed. If the files in use were put back, they are compared with the refused
+    /// ones.
+    fn changed_files(&self, found: &Fingerprints) -> Vec<usize> {
         let before = match &self.refusal {
             Some((refused, _)) if *found == self.used => refused,
             _ => &self.used,
         };
-        let is_changed = |(index, _): &(usize, _)| found.get(*index) != before.get(*index);
-        let changed = self.files.iter().enumerate().filter(is_changed);
-        let (flags, files): (Vec<_>, Vec<_>) = changed
-            .map(|(_, (flag, file))| (*flag, file.to_string_lossy()))
+        Vec::from_iter(
+            (0..self.files.len()).filter(|index| found.get(*index) != before.get(*index)),
+        )
+    }
+
+    /// The flags and the paths of these files, as fields for the log.
+    fn log_fields(&self, indexes: &[usize]) -> (String, String) {
+        let files = indexes.iter().filter_map(|index| self.files.get(*index));
+        let (flags, files): (Vec<_>, Vec<_>) = files
+            .map(|(flag, file)| (*flag, file.to_string_lossy()))
             .unzip();
         (flags.join(","), files.join(","))
     }
 
-    fn set_refusal(&mut self, refusal: Option<(Fingerprints, String)>) {
-        if let Some((flag, _)) = self.files.first() {
-            let reason = refusal.as_ref().map(|(_, reason)| reason.clone());
-            self.unusable_files.set(flag, reason);
+    /// Parses the changed files. As with an error of reading, the reason has the path of the file that is at fault.
+    fn parse_again(&self, contents: &[Vec<u8>]) -> ParseResult<T> {
+        (self.parse)(contents, Some(&self.current.borrow())).map_err(|mut error| {
+            if let Some((_, file)) = self.files.get(error.index) {
+                error.reason = format!("{}: {}", show_path(file), error.reason);
+            }
+            error
+        })
+    }
+
+    /// Raises the alarm for the file at this position, or for none, and ends it for the others.
+    fn set_alarm(&self, refused: Option<(usize, &String)>) {
+        for (index, (flag, _)) in self.files.iter().enumerate() {
+            let own = refused.filter(|(refused, _)| *refused == index);
+            self.unusable_files
+                .set(flag, own.map(|(_, reason)| reason.clone()));
         }
-        self.refusal = refusal;
     }
 }
 
@@ -155,19 +186,19 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
         if !(is_stable || is_forced) || (found == self.used && self.refusal.is_none()) {
             return;
         }
-        let loaded = contents
-            .map_err(|(_, reason)| reason)
-            .and_then(|contents| (self.parse)(&contents, Some(&self.current.borrow())));
-        let (flag, file) = self.changed_files(&found);
+        let loaded = contents.and_then(|contents| self.parse_again(&contents));
+        let changed = self.changed_files(&found);
+        let (flag, file) = self.log_fields(&changed);
         match loaded {
             Ok(loaded) => {
                 tracing::info!(flag, file, "using the changed files");
                 self.report(&loaded.expiries, loaded.warning);
                 self.current.send_replace(loaded.value);
                 self.used = found;
-                self.set_refusal(None);
+                self.refusal = None;
+                self.set_alarm(None);
             }
-            Err(reason) => {
+            Err(FileError { index, reason }) => {
                 let refusal = Some((found, reason.clone()));
                 if refusal != self.refusal {
                     tracing::error!(
@@ -176,7 +207,10 @@ impl<T: Send + Sync> Reload for Reloadable<T> {
                         reason,
                         "cannot use the changed files, keeping the previous ones: correct them"
                     );
-                    self.set_refusal(refusal);
+                    self.refusal = refusal;
+                    // A file that has not changed may no longer fit one that has, as a key does not fit a new certificate.
+                    let other = changed.first().filter(|_| !changed.contains(&index));
+                    self.set_alarm(Some((*other.unwrap_or(&index), &reason)));
                 }
             }
         }
@@ -225,9 +259,12 @@ async fn reload_loop(mut reloadable: Box<dyn Reload>) {
 fn read_files(
     files: &[FlaggedFile],
     read: user_file::Reader,
-) -> std::result::Result<Vec<Vec<u8>>, (usize, String)> {
+) -> std::result::Result<Vec<Vec<u8>>, FileError> {
     let contents = files.iter().enumerate().map(|(index, (_, file))| {
-        read(file).map_err(|error| (index, describe_read_error(file, &error)))
+        read(file).map_err(|error| FileError {
+            index,
+            reason: describe_read_error(file, &error),
+        })
     });
     contents.collect()
 }
@@ -307,7 +344,7 @@ mod tests {
         let is_time = Arc::new(AtomicBool::new(false));
         let is_valid = is_time.clone();
         let parse = move |contents: &[Vec<u8>], previous: Option<&i32>| match previous {
-            Some(_) if !is_valid.load(Ordering::Relaxed) => Err("too early".into()),
+            Some(_) if !is_valid.load(Ordering::Relaxed) => Err("too early".to_string().into()),
             _ => parse_number(&contents[1..], previous),
         };
         let files = vec![("tls-key", key), ("tls-root-ca-file", ca.clone())];
@@ -317,8 +354,7 @@ mod tests {
         std::fs::write(&ca, "2").unwrap();
         reloadable.reload_if_changed(true);
         assert_eq!((*value.borrow(), reloadable.refusal.is_some()), (1, true));
-        let (flag, _) = reloadable.changed_files(&reloadable.polled);
-        assert_eq!(flag, "tls-root-ca-file");
+        assert_eq!(reloadable.changed_files(&reloadable.polled), [1]);
         is_time.store(true, Ordering::Relaxed);
         reloadable.reload_if_changed(false);
         assert_eq!((*value.borrow(), reloadable.refusal), (2, None));

@@ -29,6 +29,7 @@ use rustls::{
 use crate::security::chain::Expiries;
 use crate::security::describe::describe_own_error;
 use crate::security::pem::{Authorities, Identity, TrustedCas};
+pub(crate) use crate::security::pem::{TlsFile, TlsFileError};
 use crate::security::reload::Loaded;
 use crate::security::system_cas::default_cas;
 use crate::security::verifiers::{
@@ -51,10 +52,10 @@ pub(super) fn peer_config(
     host: Option<&ServerName<'_>>,
     previous: Option<&PeerTlsConfig>,
     now: UnixTime,
-) -> Result<Loaded<PeerTlsConfig>, String> {
+) -> Result<Loaded<PeerTlsConfig>, TlsFileError> {
     use CertificateError as E;
     let [certificate_file, key_file, ca_file] = files else {
-        return Err("a certificate, a key and a CA are required".into());
+        return Err(TlsFile::Ca.error("a certificate, a key and a CA are required"));
     };
     let provider = crypto_provider();
     let identity = Identity::parse(certificate_file, key_file, &provider)?;
@@ -63,7 +64,7 @@ pub(super) fn peer_config(
     let server_verifier =
         WebPkiServerVerifier::builder_with_provider(authorities.roots.clone(), provider.clone())
             .build()
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| TlsFile::Ca.error(error))?;
 
     // The other members have the same CAs, and see this certificate at both ends of a connection.
     let (own, intermediates) = (&identity.certificate, &identity.intermediates);
@@ -77,7 +78,7 @@ pub(super) fn peer_config(
             Error::InvalidCertificate(E::ExpiredContext { .. } | E::NotValidYetContext { .. })
         )
     {
-        return Err(refusal(&error));
+        return Err(TlsFile::Certificate.error(refusal(&error)));
     }
     let placeholder = ServerName::from(Ipv4Addr::UNSPECIFIED);
     let defect = server_verifier
@@ -98,7 +99,7 @@ pub(super) fn peer_config(
 
     let mut client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
-        .map_err(|error| error.to_string())?
+        .map_err(|error| TlsFile::Certificate.error(error))?
         .with_webpki_verifier(server_verifier)
         .with_client_cert_resolver(identity.resolver.clone());
     client.resumption = Resumption::disabled();
@@ -137,9 +138,9 @@ pub(super) fn server_config(
     files: &[Vec<u8>],
     previous: Option<&ServerTlsConfig>,
     now: UnixTime,
-) -> Result<Loaded<ServerTlsConfig>, String> {
+) -> Result<Loaded<ServerTlsConfig>, TlsFileError> {
     let [certificate_file, key_file, ca_file @ ..] = files else {
-        return Err("a certificate and a key are required".into());
+        return Err(TlsFile::Key.error("a certificate and a key are required"));
     };
     let provider = crypto_provider();
     let identity = Identity::parse(certificate_file, key_file, &provider)?;
@@ -175,17 +176,20 @@ pub(super) fn server_config(
     })
 }
 
-fn warn_or_refuse(defect: Option<String>, is_tolerated: bool) -> Result<Option<String>, String> {
+fn warn_or_refuse(
+    defect: Option<String>,
+    is_tolerated: bool,
+) -> Result<Option<String>, TlsFileError> {
     match defect {
-        Some(defect) if !is_tolerated => Err(defect),
+        Some(defect) if !is_tolerated => Err(TlsFile::Certificate.error(defect)),
         warning => Ok(warning),
     }
 }
 
-fn client_verifier(authorities: &Authorities) -> Result<Arc<dyn ClientCertVerifier>, String> {
+fn client_verifier(authorities: &Authorities) -> Result<Arc<dyn ClientCertVerifier>, TlsFileError> {
     WebPkiClientVerifier::builder_with_provider(authorities.roots.clone(), crypto_provider())
         .build()
-        .map_err(|error| error.to_string())
+        .map_err(|error| TlsFile::Ca.error(error))
 }
 
 /// Without a verifier, clients need no certificate.
@@ -193,11 +197,11 @@ fn build_server(
     identity: &Identity,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     versions: &[&'static SupportedProtocolVersion],
-) -> Result<Arc<ServerConfig>, String> {
+) -> Result<Arc<ServerConfig>, TlsFileError> {
     let verifies_clients = verifier.is_some();
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(versions)
-        .map_err(|error| error.to_string())?
+        .map_err(|error| TlsFile::Certificate.error(error))?
         .with_client_cert_verifier(verifier.unwrap_or_else(WebPkiClientVerifier::no_client_auth))
         .with_cert_resolver(identity.resolver.clone());
     if verifies_clients {
@@ -224,7 +228,7 @@ pub(crate) type IdentityFiles = (Vec<u8>, Vec<u8>);
 pub(crate) fn cli_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsFileError> {
     let cas = ca_file.map_or(Ok(TrustedCas::none()), TrustedCas::parse)?;
     build_cli_client(TrustedServers::IssuedBy(cas), identity, WrongNames::Quote)
 }
@@ -233,11 +237,11 @@ pub(crate) fn cli_client_config(
 pub(crate) fn nsqd_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsFileError> {
     build_cli_client(trusted_nsqds(ca_file)?, identity, WrongNames::Quote)
 }
 
-fn trusted_nsqds(ca_file: Option<&[u8]>) -> Result<TrustedServers, String> {
+fn trusted_nsqds(ca_file: Option<&[u8]>) -> Result<TrustedServers, TlsFileError> {
     Ok(match ca_file {
         Some(file) => TrustedServers::IssuedBy(TrustedCas::parse(file)?),
         None => TrustedServers::IssuedBySystem {
@@ -253,7 +257,7 @@ pub(super) fn repair_client_config(
     ca_file: Option<&[u8]>,
     identity: Option<IdentityFiles>,
     now: UnixTime,
-) -> Result<Loaded<ClientConfig>, String> {
+) -> Result<Loaded<ClientConfig>, TlsFileError> {
     let provider = crypto_provider();
     let mut expiries = Vec::new();
     if let Some((certificate_file, key_file)) = &identity {
@@ -269,12 +273,14 @@ pub(super) fn repair_client_config(
 }
 
 /// Describes the blocks of a CA file that [`cli_client_config`] skips.
-pub(crate) fn skipped_ca_blocks(ca_file: &[u8]) -> Vec<String> {
+pub(crate) fn skipped_ca_blocks(ca_file: &[u8]) -> Vec<TlsFileError> {
     TrustedCas::skipped_blocks(ca_file)
 }
 
 /// Builds the configuration of a probe of the member on this machine, whose certificate is not verified.
-pub(crate) fn local_probe_config(identity: Option<IdentityFiles>) -> Result<ClientConfig, String> {
+pub(crate) fn local_probe_config(
+    identity: Option<IdentityFiles>,
+) -> Result<ClientConfig, TlsFileError> {
     build_cli_client(TrustedServers::Any, identity, WrongNames::Quote)
 }
 
@@ -282,12 +288,12 @@ fn build_cli_client(
     trusted: TrustedServers,
     identity: Option<IdentityFiles>,
     wrong_names: WrongNames,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsFileError> {
     let provider = crypto_provider();
     let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
+        .map_err(|error| TlsFile::Certificate.error(error))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(CommandVerifier {
             trusted,

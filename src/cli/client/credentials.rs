@@ -1,6 +1,6 @@
 //! Declares the flags for `https://` endpoints and reads the files that they name.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rustls::ClientConfig;
 
@@ -11,8 +11,8 @@ use crate::config::{
     NSQD_KEY_FILE_VAR,
 };
 use crate::security::system_cas::default_cas;
-use crate::security::tls::{self, IdentityFiles};
-use crate::text::secret_path::describe_read_error;
+use crate::security::tls::{self, IdentityFiles, TlsFile, TlsFileError};
+use crate::text::secret_path::{describe_read_error, show_path};
 use crate::text::user_file;
 
 /// Follows a command's own flags in its help. Each flag below it has a `display_order`, because clap would interleave
@@ -39,28 +39,27 @@ impl TlsArgs {
     /// Returns the TLS settings for requests to these addresses.
     pub(crate) fn client_config(&self, addresses: &[Address]) -> Result<ClientConfig, String> {
         if !addresses.iter().any(Address::is_https) {
-            return tls::cli_client_config(None, None);
+            return tls::cli_client_config(None, None).map_err(|error| error.to_string());
         }
-        let ca = match read_named_file("--ca-file", self.ca_file.as_deref(), CA_FILE_VAR)? {
+        let files = self.files();
+        let ca = match files.read_ca()? {
             Some(ca) => {
-                for reason in tls::skipped_ca_blocks(&ca) {
-                    print_note(&format!("warning: {reason}"));
+                for error in tls::skipped_ca_blocks(&ca) {
+                    print_note(&format!("warning: {}", files.describe(&error)));
                 }
                 ca
             }
             None => default_cas()?,
         };
-        tls::cli_client_config(Some(&ca), self.identity()?)
+        tls::cli_client_config(Some(&ca), files.read_identity()?)
+            .map_err(|error| files.describe(&error))
     }
 
-    /// Reads the client certificate and its key; `None` without `--cert-file`.
-    pub(crate) fn identity(&self) -> Result<Option<IdentityFiles>, String> {
-        let certificate = self.cert_file.as_deref();
-        let key = self.key_file.as_deref();
-        // The key in the environment belongs to the certificate in the environment.
-        with_key(
-            read_named_file("--cert-file", certificate, CERT_FILE_VAR)?,
-            || read_named_file("--key-file", key.or(certificate), KEY_FILE_VAR),
+    pub(crate) fn files(&self) -> ClientFiles {
+        ClientFiles::new(
+            ("--ca-file", &self.ca_file, CA_FILE_VAR),
+            ("--cert-file", &self.cert_file, CERT_FILE_VAR),
+            ("--key-file", &self.key_file, KEY_FILE_VAR),
         )
     }
 }
@@ -82,45 +81,101 @@ pub(crate) struct NsqdTlsArgs {
 
 impl NsqdTlsArgs {
     pub(crate) fn client_config(&self) -> Result<ClientConfig, String> {
-        let ca = read_named_file(
-            "--nsqd-ca-file",
-            self.nsqd_ca_file.as_deref(),
-            NSQD_CA_FILE_VAR,
-        )?;
-        let certificate = self.nsqd_cert_file.as_deref();
-        let key = self.nsqd_key_file.as_deref();
-        let identity = with_key(
-            read_named_file("--nsqd-cert-file", certificate, NSQD_CERT_FILE_VAR)?,
-            || read_named_file("--nsqd-key-file", key.or(certificate), NSQD_KEY_FILE_VAR),
-        )?;
-        tls::nsqd_client_config(ca.as_deref(), identity)
+        let files = ClientFiles::new(
+            ("--nsqd-ca-file", &self.nsqd_ca_file, NSQD_CA_FILE_VAR),
+            ("--nsqd-cert-file", &self.nsqd_cert_file, NSQD_CERT_FILE_VAR),
+            ("--nsqd-key-file", &self.nsqd_key_file, NSQD_KEY_FILE_VAR),
+        );
+        tls::nsqd_client_config(files.read_ca()?.as_deref(), files.read_identity()?)
+            .map_err(|error| files.describe(&error))
     }
 }
 
-/// Pairs a client certificate with its key, which may be in the same file.
-fn with_key(
-    certificate: Option<Vec<u8>>,
-    read_key: impl FnOnce() -> Result<Option<Vec<u8>>, String>,
-) -> Result<Option<IdentityFiles>, String> {
-    let Some(certificate) = certificate else {
-        return Ok(None);
-    };
-    Ok(Some((
-        certificate.clone(),
-        read_key()?.unwrap_or(certificate),
-    )))
+/// A flag, its value, and the variable that applies without it.
+type FileSetting<'a> = (&'static str, &'a Option<PathBuf>, &'static str);
+
+/// A file, with the flag or the variable that names it.
+#[derive(Clone)]
+struct NamedFile {
+    setting: &'static str,
+    path: PathBuf,
 }
 
-/// Reads the file that a flag names, or else the file that its variable names.
-fn read_named_file(
-    flag: &str,
-    file: Option<&Path>,
-    variable: &str,
-) -> Result<Option<Vec<u8>>, String> {
-    match (file, path_in(variable)) {
-        (Some(file), _) => read_flag_file(flag, file).map(Some),
-        (None, Some(file)) => read_flag_file(variable, &file).map(Some),
-        (None, None) => Ok(None),
+impl NamedFile {
+    fn from_flag((flag, path, _): FileSetting<'_>) -> Option<NamedFile> {
+        Some(NamedFile {
+            setting: flag,
+            path: path.clone()?,
+        })
+    }
+
+    fn from_variable((_, _, variable): FileSetting<'_>) -> Option<NamedFile> {
+        Some(NamedFile {
+            setting: variable,
+            path: path_in(variable)?,
+        })
+    }
+
+    fn read(&self) -> Result<Vec<u8>, String> {
+        let NamedFile { setting, path } = self;
+        user_file::read(path)
+            .map_err(|error| format!("{setting}: {}", describe_read_error(path, &error)))
+    }
+}
+
+/// The files of a command's TLS configuration.
+pub(crate) struct ClientFiles {
+    ca: Option<NamedFile>,
+    certificate: Option<NamedFile>,
+    /// `None` without a certificate.
+    key: Option<NamedFile>,
+}
+
+impl ClientFiles {
+    fn new(ca: FileSetting<'_>, certificate: FileSetting<'_>, key: FileSetting<'_>) -> ClientFiles {
+        let find =
+            |setting| NamedFile::from_flag(setting).or_else(|| NamedFile::from_variable(setting));
+        // The key in the environment belongs to the certificate in the environment.
+        let key = match NamedFile::from_flag(certificate) {
+            Some(_) => NamedFile::from_flag(key),
+            None => find(key),
+        };
+        let certificate = find(certificate);
+        ClientFiles {
+            ca: find(ca),
+            // The key may be in the certificate's file.
+            key: certificate
+                .clone()
+                .map(|certificate| key.unwrap_or(certificate)),
+            certificate,
+        }
+    }
+
+    fn read_ca(&self) -> Result<Option<Vec<u8>>, String> {
+        self.ca.as_ref().map(NamedFile::read).transpose()
+    }
+
+    /// Reads the client certificate and its key, if there is a certificate.
+    pub(crate) fn read_identity(&self) -> Result<Option<IdentityFiles>, String> {
+        let (Some(certificate), Some(key)) = (&self.certificate, &self.key) else {
+            return Ok(None);
+        };
+        Ok(Some((certificate.read()?, key.read()?)))
+    }
+
+    /// Names the file that is at fault.
+    pub(crate) fn describe(&self, error: &TlsFileError) -> String {
+        let file = match error.file {
+            TlsFile::Certificate => &self.certificate,
+            TlsFile::Key => &self.key,
+            TlsFile::Ca => &self.ca,
+        };
+        match file {
+            Some(NamedFile { setting, path }) => {
+                format!("{setting}: {}: {}", show_path(path), error.reason)
+            }
+            None => error.to_string(),
+        }
     }
 }
 
@@ -129,8 +184,4 @@ pub(super) fn path_in(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable)
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
-}
-
-pub(crate) fn read_flag_file(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
-    user_file::read(file).map_err(|error| format!("{flag}: {}", describe_read_error(file, &error)))
 }

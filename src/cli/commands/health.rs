@@ -156,13 +156,14 @@ impl LocalMember {
                 format!("{reason}; use --cert-file and --key-file")
             })
         };
-        let identity = match (tls_args.identity()?, &self.tls) {
+        let named = tls_args.files();
+        let identity = match (named.read_identity()?, &self.tls) {
             (None, Some(files)) if files.ca_file.is_some() => {
                 Some((read(&files.certificate)?, read(&files.key)?))
             }
             (identity, _) => identity,
         };
-        tls::local_probe_config(identity)
+        tls::local_probe_config(identity).map_err(|error| named.describe(&error))
     }
 }
 

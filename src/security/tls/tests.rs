@@ -80,13 +80,13 @@ fn files((certificate, key): IdentityFiles, cas: &[&Ca]) -> Vec<Vec<u8>> {
 fn load_peer(
     files: &[Vec<u8>],
     previous: Option<&PeerTlsConfig>,
-) -> Result<Loaded<PeerTlsConfig>, String> {
+) -> Result<Loaded<PeerTlsConfig>, TlsFileError> {
     peer_config(files, Some(&"a".try_into().unwrap()), previous, time(NOW))
 }
 
 #[track_caller]
-fn assert_says(text: Option<String>, expected: &str) {
-    let text = text.unwrap_or_default();
+fn assert_says(text: Option<impl ToString>, expected: &str) {
+    let text = text.map(|text| text.to_string()).unwrap_or_default();
     assert!(text.contains(expected), "{expected:?} is not in {text:?}");
 }
 
@@ -129,7 +129,10 @@ fn a_reload_refuses_what_the_peers_would_refuse() {
         assert_says(load_peer(&files, Some(&good.value)).err(), reason);
         let at_start = load_peer(&files, None);
         assert_eq!(at_start.is_ok(), can_start, "{reason}");
-        assert_says(at_start.map_or_else(Some, |loaded| loaded.warning), reason);
+        assert_says(
+            at_start.map_or_else(|error| Some(error.reason), |loaded| loaded.warning),
+            reason,
+        );
     }
     let renewed = files(issue(Some(&ca), GOOD), &[&ca]);
     assert!(load_peer(&renewed, Some(&good.value)).is_ok());
@@ -220,7 +223,7 @@ fn files_of_the_wrong_kind_are_explained() {
         (
             &certificate,
             &other_key,
-            "the key does not belong to the certificate",
+            "the key file: the key does not belong to the certificate",
         ),
     ] {
         let files = [certificate.clone(), key.clone()];
@@ -328,7 +331,7 @@ fn an_address_that_was_issued_as_a_name_is_explained() {
 
 /// Performs a handshake with a server that the client knows as `a`. Returns the error of the end that refuses.
 async fn refusal(
-    client: Result<ClientConfig, String>,
+    client: Result<ClientConfig, TlsFileError>,
     server: &Arc<ServerConfig>,
 ) -> Option<String> {
     let (near, far) = tokio::io::duplex(64 * 1024);

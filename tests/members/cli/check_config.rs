@@ -175,15 +175,37 @@ fn a_secret_in_a_code_fence_is_refused_without_quoting_it() {
 }
 
 #[test]
-fn files_that_do_not_belong_together_fail() {
+fn the_file_that_is_at_fault_is_named_with_its_own_flag() {
     let files = Files::new();
     CertificateAuthority::new(files.dir.path(), "other").issue("b");
-    for flag in [
-        "--tls-key=b.key",
-        "--peer-tls-key=b.key",
-        "--peer-tls-root-ca-file=other.pem",
+    files.write("empty", "");
+    for (flags, file, flag) in [
+        ("--tls-key=b.key", "b.key", "tls-key"),
+        ("--peer-tls-key=empty", "empty", "peer-tls-key"),
+        (
+            "--peer-tls-root-ca-file=empty",
+            "empty",
+            "peer-tls-root-ca-file",
+        ),
+        (
+            "--peer-tls-root-ca-file=other.pem",
+            "a.crt",
+            "peer-tls-cert",
+        ),
+        (
+            "--nsqd-tls-root-ca-file=empty",
+            "empty",
+            "nsqd-tls-root-ca-file",
+        ),
+        (
+            "--nsqd-tls-cert=a.crt --nsqd-tls-key=empty",
+            "empty",
+            "nsqd-tls-key",
+        ),
     ] {
-        files.check(flag).expect_stderr(1, "cannot use a.crt");
+        files
+            .check(flags)
+            .expect_stderr(1, &format!("cannot use {file}, the value of --{flag}: "));
     }
 }
 

@@ -608,6 +608,34 @@ fn commands_verify_a_member_with_the_first_ca_file_that_is_named() {
 }
 
 #[test]
+fn a_bad_key_is_named_by_its_own_flag_and_path_in_the_status_and_by_a_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = CertificateAuthority::new(dir.path(), "ca").issue("a");
+    let address = format!("127.0.0.1:{}", free_port());
+    let mut member = Member::single(&[&format!("--https-address={address}")]);
+    member.args.extend(files.client_tls_flags());
+    member.start_and_wait();
+    fs::write(&files.key, "").unwrap();
+    let problem = format!("{}: it has no private key", files.key.display());
+    wait_until("the status names the key", || {
+        let status = member.cli("status").stdout;
+        assert!(!status.contains("--tls-cert"), "{status}");
+        status.contains("the changed file for --tls-key") && status.contains(&problem)
+    });
+    run_command(
+        program_command(&[
+            "topics",
+            "--ca-file=ca.pem",
+            "--cert-file=a.crt",
+            "--key-file=a.key",
+        ])
+        .arg(format!("--endpoints=https://{address}"))
+        .current_dir(&dir),
+    )
+    .expect_stderr(1, "--key-file: a.key: it has no private key");
+}
+
+#[test]
 fn the_status_warns_of_another_members_weaker_settings_and_expired_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::prepare(2, &[]);
