@@ -38,10 +38,6 @@ const COMMAND_WORKERS: usize = 1;
 /// A command also needs a thread that resolves names.
 const COMMAND_THREADS: usize = COMMAND_WORKERS + 1;
 
-/// What to do about a thread that cannot be started.
-const THREAD_LIMIT_ADVICE: &str =
-    "raise TasksMax (systemd), the pids limit of the container, or ulimit -u";
-
 /// Most of the address space is only reserved, by each thread.
 const REQUIRED_ADDRESS_SPACE_BYTES: u64 = 1 << 30;
 
@@ -98,9 +94,9 @@ fn count_threads(user: &str, required: usize, wanted: usize) -> Result<usize> {
         let _ = thread.join();
     }
     match started {
-        Err(error) if count < required => Err(Error::SystemLimit(format!(
-            "the system allows only {count} more threads, and {user} needs {required} ({error}): {THREAD_LIMIT_ADVICE}"
-        ))),
+        Err(error) if count < required => Err(Error::SystemLimit(with_limit_advice(format!(
+            "the system allows only {count} more threads, and {user} needs {required} ({error})"
+        )))),
         _ => Ok(count),
     }
 }
@@ -110,7 +106,17 @@ fn count_threads(user: &str, required: usize, wanted: usize) -> Result<usize> {
 pub fn describe_spawn_failure(info: &PanicHookInfo<'_>) -> Option<String> {
     let message = panic_message(info.payload());
     is_spawn_failure(message)
-        .then(|| format!("cannot start a thread ({message}): {THREAD_LIMIT_ADVICE}"))
+        .then(|| with_limit_advice(format!("cannot start a thread ({message})")))
+}
+
+/// Names the limits of threads if the problem quotes `EAGAIN`, which is the only error that they cause. A panic has no more
+/// than its text.
+fn with_limit_advice(problem: String) -> String {
+    if problem.contains("Resource temporarily unavailable") {
+        problem + ": raise TasksMax (systemd), the pids limit of the container, or ulimit -u"
+    } else {
+        problem
+    }
 }
 
 fn is_spawn_failure(panic_message: &str) -> bool {
@@ -235,6 +241,22 @@ mod tests {
             assert!(is_spawn_failure(panic_message(&*panic)));
         }
         assert!(!is_spawn_failure("index out of bounds"));
+    }
+
+    #[test]
+    fn limits_of_threads_are_advised_only_for_the_error_that_they_cause() {
+        use rustix::io::Errno;
+        for errno in [Errno::AGAIN, Errno::PERM, Errno::NOMEM] {
+            let error = io::Error::from(errno);
+            for quoted in [format!("{error}"), format!("{error:?}")] {
+                let problem = with_limit_advice(quoted);
+                assert_eq!(
+                    problem.contains("TasksMax"),
+                    errno == Errno::AGAIN,
+                    "{problem}"
+                );
+            }
+        }
     }
 
     #[test]
