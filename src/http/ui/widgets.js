@@ -101,12 +101,12 @@ export function strandedNsqds({ status }) {
 export function strandedBanner(state) {
   const stranded = strandedNsqds(state);
   const adopted = state.status?.adopted_nsqds;
-  const headline = (group, text) => h("strong", {},
+  const headline = (group, singular, plural, text) => h("strong", {},
     group.examples.map((example, index) => [index > 0 && ", ", hostAndPort(example)]), andMore(group.count, group.examples.length),
-    ` ${group.count === 1 ? "is" : "are"} ${text}. `);
+    ` ${group.count === 1 ? singular : plural} ${text}. `);
   const adoption = state.status?.repairs ? " Unless they announce a load balancer, the other members try to adopt it once its members have been away for 45 seconds." : "";
   const warning = (group, consequence) => group.count > 0 && banner("warning",
-    headline(group, "connected to no working member"),
+    headline(group, "is", "are", "connected to no working member"),
     `${consequence}${adoption} If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also connect it to the other members:`,
     h("code", { class: "command" }, "raftlookupd nsqds update --yes"));
   return h("div", {}, stranded && [
@@ -114,9 +114,8 @@ export function strandedBanner(state) {
     warning(stranded.listed,
       `Consumers do not find such an nsqd's new topics, and it leaves all lookups after ${duration(stranded.timeout_ms)} without a member.`),
   ], adopted?.count > 0 && banner("warning",
-    headline(adopted, "connected to only one member, and that connection began 40 seconds or more after the nsqd's other members had failed"),
-    "Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart. ",
-    "Unless it uses a load balancer, bring its failed member back, or give the nsqd a --lookupd-tcp-address for each member."));
+    headline(adopted, "was", "were", "adopted, or found another member late"),
+    "Such an nsqd may be configured with no working member, so bring its failed member back."));
 }
 
 /** Marks an nsqd with the channels that it lacks. A gap names at most ten of its nsqds, and the banner counts the rest. */

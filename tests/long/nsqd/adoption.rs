@@ -55,17 +55,14 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     member.wait_for_log("cannot adopt an nsqd whose members are all away nsqd=h1:4150");
 
     let status = member.cli("status").stdout;
-    assert_contains(
-        &status,
-        "are connected to only one member, and that connection began 40 seconds or more after",
-    );
+    assert_contains(&status, "were adopted, or found another member late");
     assert_contains(
         &status,
         "warning: h1:4150 is connected to no working member",
     );
     if let Some(mut browser) = Browser::start() {
         browser.open(&format!("http://127.0.0.1:{}/ui", member.http_port));
-        browser.wait_for_texts(&["other members had failed", &plain.tcp_port.to_string()]);
+        browser.wait_for_texts(&["were adopted, or found", &plain.tcp_port.to_string()]);
     }
     let removal = member.cli("cluster remove c").stderr;
     for nsqd in [&plain, &tls] {

@@ -382,7 +382,7 @@ fn describe_stranded(stranded: &StrandedNsqds, tries_adoptions: bool) -> String 
             "warning: {} connected to no working member\n  {consequence}\n{adoption}  \
              If it is still running, bring its member back. Unless the nsqd uses a load balancer, you can also run \
              raftlookupd nsqds update --yes.\n",
-            subject_of(group)?
+            subject_of(group, "is", "are")?
         ))
     };
     let hidden = "Such an nsqd is hidden from lookups, so new consumers get none of its messages.";
@@ -399,17 +399,17 @@ fn describe_stranded(stranded: &StrandedNsqds, tries_adoptions: bool) -> String 
 }
 
 fn describe_adopted(adopted: &NsqdGroup) -> Option<String> {
+    // The registry cannot tell an adoption from a slow failover.
     Some(format!(
-        "warning: {} connected to only one member, and that connection began 40 seconds or more after the nsqd's other members had failed\n  \
-         Unless its --lookupd-tcp-address leads to a working member, such an nsqd depends on being found again after each restart.\n  \
-         Unless it uses a load balancer, bring its failed member back, or give the nsqd a --lookupd-tcp-address for each member.\n",
-        subject_of(adopted)?
+        "warning: {} adopted, or found another member late\n  \
+         Such an nsqd may be configured with no working member, so bring its failed member back.\n",
+        subject_of(adopted, "was", "were")?
     ))
 }
 
 /// Begins a sentence about some nsqds, as in `h1:4150 is`; `None` if there are none.
-fn subject_of(group: &NsqdGroup) -> Option<String> {
-    let verb = if group.count == 1 { "is" } else { "are" };
+fn subject_of(group: &NsqdGroup, singular: &str, plural: &str) -> Option<String> {
+    let verb = if group.count == 1 { singular } else { plural };
     let names = join_some(group.examples.iter().map(|name| escape(name)), group.count);
     (group.count > 0).then(|| format!("{names} {verb}"))
 }
