@@ -30,10 +30,11 @@ use crate::cli::fleet::lookupds::{
     AssignableMembers, LookupdClassifier, assignable_address, drop_command, resolve_lookupd,
 };
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
-use crate::cli::fleet::selection::{Purpose, select};
+use crate::cli::fleet::selection::{Purpose, is_connected, select};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
+    shell_quote,
 };
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::identity::ExpectedProcess;
@@ -93,7 +94,8 @@ Exit status: 0 all endpoints have the same nsqds; 1 a connection is missing, or 
     /// Adds missing members to the lookupd lists of running nsqds
     ///
     /// This includes nsqds that are hidden because all their members are down. The nsqds are updated one at a time. An
-    /// nsqd is changed only if this machine can reach it and it matches the registered nsqd.
+    /// nsqd is changed only if this machine can reach it and it matches the registered nsqd. If it is connected to no member
+    /// and has another host name, it may belong to another installation, so it is changed only if you name it.
     /// If an nsqd does not register with a new member within 30 seconds, its previous list is
     /// restored. The change is lost when the nsqd restarts, so also add the members to the nsqd's configuration.
     #[command(after_help = "\
@@ -196,7 +198,8 @@ async fn run_update(
         .filter(is_optional)
         .map(|nsqd| nsqd.producer.address())
         .collect();
-    let (verified, skipped) = verify_all(&fleet, selected, &members).await;
+    let (verified, skipped) =
+        verify_all(&fleet, selected, !update.nsqds.is_empty(), &members).await;
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
         drop_unreachable: update.replace,
@@ -275,22 +278,18 @@ fn check_drops(nsqds: &[NsqdState], addresses: &[String]) -> Result<(), CliError
 async fn verify_all(
     fleet: &Fleet<'_>,
     nsqds: Vec<RegisteredNsqd>,
+    are_named: bool,
     members: &AssignableMembers,
 ) -> (Vec<IdentifiedNsqd>, Vec<SkippedNsqd>) {
     let classifier = LookupdClassifier::new(members.clone(), &[]).await;
     let verify = async |nsqd: RegisteredNsqd| {
-        let skip = |error: NsqdError| SkippedNsqd {
+        let skip = |reason: String| SkippedNsqd {
             nsqd: nsqd.producer.address(),
-            reason: error.to_string(),
+            reason,
         };
-        // An nsqd without a connection is visited too, because it needs the update most.
-        let client = NsqdClient::connect(&nsqd.producer, ExpectedProcess::Registered, &fleet.tls)
-            .await
-            .map_err(skip)?;
-        let lookupds = classifier
-            .entries(&client, &nsqd.producer)
-            .await
-            .map_err(skip)?;
+        let client = connect(fleet, &nsqd, are_named).await.map_err(skip)?;
+        let lookupds = classifier.entries(&client, &nsqd.producer).await;
+        let lookupds = lookupds.map_err(|error| skip(error.to_string()))?;
         Ok(IdentifiedNsqd {
             name: nsqd.producer.address(),
             client: client.detached(),
@@ -311,6 +310,32 @@ async fn verify_all(
     verified.sort_by(|candidate, other| candidate.name.cmp(&other.name));
     skipped.sort();
     (verified, skipped)
+}
+
+/// Connects also to an nsqd without a session, because it needs the update most.
+async fn connect(
+    fleet: &Fleet<'_>,
+    nsqd: &RegisteredNsqd,
+    is_named: bool,
+) -> Result<NsqdClient, String> {
+    let connect = |expected| NsqdClient::connect(&nsqd.producer, expected, &fleet.tls);
+    let expected = match (is_connected(nsqd), is_named) {
+        (true, _) => ExpectedProcess::Registered,
+        (false, true) => ExpectedProcess::Any,
+        (false, false) => ExpectedProcess::SameHostname,
+    };
+    match connect(expected).await {
+        // The command is printed only if it would work.
+        Err(error @ NsqdError::MayBeForeign { .. })
+            if connect(ExpectedProcess::Any).await.is_ok() =>
+        {
+            Err(format!(
+                "{error}; if it is yours, run raftlookupd nsqds update --yes {}",
+                shell_quote(&nsqd.producer.address())
+            ))
+        }
+        connected => connected.map_err(|error| error.to_string()),
+    }
 }
 
 /// Says which addresses stay although the user may expect them to be dropped, and how to drop them.

@@ -66,7 +66,7 @@ pub(crate) fn is_hidden_without_members(nsqd: &RegisteredNsqd) -> bool {
 }
 
 /// Whether any member has a session of the nsqd. A restored copy of a cluster lists the nsqds of the original for a while.
-pub(super) fn is_connected(nsqd: &RegisteredNsqd) -> bool {
+pub(crate) fn is_connected(nsqd: &RegisteredNsqd) -> bool {
     !nsqd.members.is_empty() || !nsqd.connections.is_empty()
 }
 

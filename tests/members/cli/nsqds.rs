@@ -78,6 +78,29 @@ fn an_nsqd_on_this_machine_is_not_taken_for_a_remote_one_that_announces_loopback
 }
 
 #[test]
+fn an_unconnected_nsqd_with_another_host_name_is_changed_only_if_it_is_named() {
+    let mut scenario = UpdateScenario::new();
+    let (unconnected, updated) = (&[3][..], &[3, 0, 1][..]);
+    scenario
+        .update(&["--yes"], &[unconnected, updated])
+        .expect_code(0);
+    scenario.info["hostname"] = json!("h2");
+    scenario
+        .update(&["--yes"], &[unconnected])
+        .expect_stderr(1, "has the host name h2, but has registered as h1")
+        .expect_stderr(1, "run raftlookupd nsqds update --yes 127.0.0.1:1\n");
+    scenario
+        .update(&["--yes", "127.0.0.1:1"], &[unconnected, updated])
+        .expect_code(0);
+    // A session vouches for an nsqd whose machine was renamed.
+    scenario.update(&["--yes"], &[&[0], &[0, 1]]).expect_code(0);
+    // At loopback, not even its name would be enough for the nsqd of another machine.
+    scenario.remote_address = "192.0.2.1:2";
+    let output = scenario.update(&["--yes"], &[unconnected]).expect_code(1);
+    assert!(!output.stderr.contains("--yes"), "{output:?}");
+}
+
+#[test]
 fn an_uncertain_address_is_dropped_only_by_the_command_that_is_printed() {
     let mut scenario = UpdateScenario::new();
     scenario.lookupds[3] = "0.0.0.0:1".into();
