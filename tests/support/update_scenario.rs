@@ -22,6 +22,8 @@ pub struct UpdateScenario {
     pub remote_address: &'static str,
     /// Through which of the `lookupds` the nsqd really reaches `a` and `b`.
     pub routes: [usize; 2],
+    /// One of the `lookupds`, which somebody else adds to the list right after the command's first change.
+    pub added_meanwhile: Option<usize>,
 }
 
 pub fn nsqd_info() -> Value {
@@ -43,6 +45,7 @@ impl UpdateScenario {
             info: nsqd_info(),
             remote_address: "127.0.0.1:2",
             routes: [0, 1],
+            added_meanwhile: None,
         }
     }
 
@@ -55,6 +58,7 @@ impl UpdateScenario {
             info,
             remote_address,
             routes,
+            added_meanwhile,
         } = self.clone();
         let addresses =
             |list: &&[usize]| Vec::from_iter(list.iter().map(|index| lookupds[*index].clone()));
@@ -62,9 +66,14 @@ impl UpdateScenario {
         let history = Arc::new(Mutex::new(expected[..1].to_vec()));
 
         let lists = history.clone();
+        let added = Arc::new(Mutex::new(
+            added_meanwhile.map(|index| lookupds[index].clone()),
+        ));
         let nsqd_port = serve(move |request, body| {
             if request.starts_with("PUT") {
-                lists.lock().push(serde_json::from_str(body).unwrap());
+                let mut list: Vec<String> = serde_json::from_str(body).unwrap();
+                list.extend(added.lock().take());
+                lists.lock().push(list);
             }
             match request {
                 "GET /info" => info.to_string(),

@@ -38,7 +38,9 @@ use crate::cli::output::{
 };
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::identity::ExpectedProcess;
-use crate::nsqd::client::lookupds::{AdditionError, LookupdRequests, add_lookupds};
+use crate::nsqd::client::lookupds::{
+    AdditionError, add_lookupds, remove_lookupds, restore_lookupds,
+};
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
 use plan::{KeepReason, ListChange, NsqdState, PlanOptions, plan_changes};
@@ -485,14 +487,11 @@ async fn apply_changes(
     let mut has_checked_a_drop = false;
     for (nsqd, change) in changes {
         let started = Instant::now();
-        let list = match apply_change(client, nsqd, change, members).await {
-            Ok(list) => list,
-            Err(error) => {
-                failures.push(error);
-                break;
-            }
-        };
-        let check = check_change(client.clone(), (*nsqd).clone(), change.clone(), list);
+        if let Err(error) = apply_change(client, nsqd, change, members).await {
+            failures.push(error);
+            break;
+        }
+        let check = check_change(client.clone(), (*nsqd).clone(), change.clone());
         if has_checked_a_drop {
             checks.spawn_local(check);
             // Limits how many nsqds are changed before a check can fail.
@@ -519,20 +518,19 @@ async fn apply_changes(
     }
 }
 
-/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped. Returns the
-/// list that it had before the drop.
+/// Changes the list of one nsqd. The nsqd must register with all new members before any address is dropped.
 async fn apply_change(
     client: &ClusterClient,
     nsqd: &IdentifiedNsqd,
     change: &ListChange,
     members: &AssignableMembers,
-) -> Result<Vec<String>, CliError> {
+) -> Result<(), CliError> {
     let to_error = |reason: String| CliError::other(reason).context(escape(&nsqd.name));
     let nsqd_client = nsqd.client.detached();
     let added = change.added.iter().filter_map(|name| members.get(name));
     let added = Vec::from_iter(added.cloned());
     let registered = wait_for_registration(client, nsqd, &change.added);
-    let list = add_lookupds(&nsqd_client, &added, registered).await.map_err(|error| {
+    add_lookupds(&nsqd_client, &added, registered).await.map_err(|error| {
         to_error(match error {
             AdditionError::NotSent(error) => error.to_string(),
             AdditionError::NotConnected(missing, withdrawal) => {
@@ -548,25 +546,23 @@ async fn apply_change(
                 "it is not connected to {missing}, so nothing was dropped"
             )));
         }
-        let mut remaining = list.clone();
-        remaining.retain(|address| !change.dropped.contains(address));
-        let dropped = nsqd_client.set_lookupds(&remaining).await;
+        let dropped = remove_lookupds(&nsqd_client, &change.dropped).await;
         dropped.map_err(|error| to_error(error.to_string()))?;
     }
-    Ok(list)
+    Ok(())
 }
 
-/// Reports an nsqd as updated, or restores `list` if the nsqd turns out to need a dropped address.
+/// Reports an nsqd as updated, or restores the dropped addresses if the nsqd turns out to need one of them.
 async fn check_change(
     client: Rc<ClusterClient>,
     nsqd: IdentifiedNsqd,
     change: ListChange,
-    list: Vec<String>,
 ) -> Result<(), CliError> {
     if !change.dropped.is_empty()
         && let Some(lost) = find_lost_member(&client, &nsqd, &change).await
     {
-        let outcome = describe_restoration(nsqd.client.detached().set_lookupds(&list).await);
+        let outcome =
+            describe_restoration(restore_lookupds(&nsqd.client.detached(), &change.dropped).await);
         let reason =
             format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
         return Err(CliError::other(reason).context(escape(&nsqd.name)));

@@ -62,6 +62,17 @@ pub(crate) async fn remove_lookupds(
     Ok(())
 }
 
+/// Undoes [`remove_lookupds`], and likewise keeps the changes of others.
+pub(crate) async fn restore_lookupds(
+    nsqd: &impl LookupdRequests,
+    addresses: &[String],
+) -> Result<(), NsqdError> {
+    let mut list = nsqd.lookupds().await?;
+    list.retain(|entry| !addresses.contains(entry));
+    list.extend_from_slice(addresses);
+    nsqd.set_lookupds(&list).await
+}
+
 #[cfg(test)]
 mod tests {
     use parking_lot::Mutex;

@@ -59,9 +59,21 @@ fn an_address_is_dropped_last_and_restored_if_the_nsqd_needs_it() {
     scenario
         .update(
             &["--yes", "--replace"],
-            &[&[0, 2, 3], &[0, 2, 3, 1], &[0, 2, 1], &[0, 2, 3, 1]],
+            &[&[0, 2, 3], &[0, 2, 3, 1], &[0, 2, 1], &[0, 2, 1, 3]],
         )
         .expect_stderr(1, "its previous list was restored");
+}
+
+#[test]
+fn a_drop_keeps_what_somebody_else_has_added_meanwhile() {
+    let mut scenario = UpdateScenario::new();
+    scenario.added_meanwhile = Some(2);
+    scenario
+        .update(
+            &["--yes", "--replace"],
+            &[&[0, 3], &[0, 3, 1, 2], &[0, 1, 2]],
+        )
+        .expect_code(0);
 }
 
 #[test]
