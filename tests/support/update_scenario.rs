@@ -1,6 +1,7 @@
 //! Runs `raftlookupd nsqds update` against mocks, and checks which lists of lookupds it gives to the nsqd.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -12,6 +13,8 @@ use super::mock_cluster::{STATUS, member, serve};
 /// A cluster with the members `a` and `b`, and one nsqd.
 #[derive(Clone)]
 pub struct UpdateScenario {
+    /// How often the members were listed.
+    pub member_requests: Arc<AtomicUsize>,
     /// The addresses of `a`, `b`, a running nsqlookupd and a stopped one.
     pub lookupds: [String; 4],
     /// The response to /cluster/members.
@@ -40,6 +43,7 @@ impl UpdateScenario {
             member["tcp_address"] = json!(address);
         }
         UpdateScenario {
+            member_requests: Arc::default(),
             lookupds,
             members: json!({"leader": 1, "feature_level": 3, "security_flags": [], "members": members}),
             info: nsqd_info(),
@@ -53,6 +57,7 @@ impl UpdateScenario {
     #[track_caller]
     pub fn update(&self, flags: &[&str], expected: &[&[usize]]) -> CommandOutput {
         let UpdateScenario {
+            member_requests,
             lookupds,
             members,
             info,
@@ -101,7 +106,10 @@ impl UpdateScenario {
             nsqd["pending"] = json!(false);
             nsqd["members"] = connected.map(|(name, _)| name).collect();
             match request {
-                "GET /cluster/members" => members.to_string(),
+                "GET /cluster/members" => {
+                    member_requests.fetch_add(1, Ordering::Relaxed);
+                    members.to_string()
+                }
                 "GET /cluster/status" => status.to_string(),
                 _ => json!({"nsqds": [nsqd]}).to_string(),
             }

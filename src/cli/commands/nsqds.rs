@@ -438,7 +438,7 @@ async fn usable_members(
         response
             .members
             .retain(|member| member.role != Role::Announced);
-        if are_all_reachable(&response.members, &status).await
+        if are_running_members_reachable(&response.members, &status).await
             || started.elapsed() > MEMBER_ADDRESS_TIMEOUT
         {
             break (response, status);
@@ -464,12 +464,15 @@ async fn usable_members(
     Ok(usable)
 }
 
-/// Whether all members accept connections at their recorded addresses.
-async fn are_all_reachable(members: &[api::Member], status: &api::ClusterStatus) -> bool {
-    for member in members {
+/// Whether all running members accept connections at their recorded addresses. A member that is down is not waited for.
+async fn are_running_members_reachable(
+    members: &[api::Member],
+    status: &api::ClusterStatus,
+) -> bool {
+    for member in members.iter().filter(|member| member.is_running(status)) {
         let address = member.tcp_address.as_deref().unwrap_or_default();
         let addresses = resolve_lookupd(address).await.unwrap_or_default();
-        if !member.is_running(status) || try_addresses(&addresses, check_connect).await.is_err() {
+        if try_addresses(&addresses, check_connect).await.is_err() {
             return false;
         }
     }

@@ -1,6 +1,8 @@
 //! Tests that `raftlookupd nsqds update` does not cut an nsqd off from its lookupds, and that `nsqds check` finds one that
 //! is cut off.
 
+use std::sync::atomic::Ordering;
+
 use serde_json::{Value, json};
 
 use crate::support::cli::run_cli;
@@ -37,6 +39,17 @@ fn another_nsqd_at_the_announced_address_is_not_changed() {
             .update(&["--yes"], &[&[0]])
             .expect_stderr(1, "another nsqd responds");
     }
+}
+
+#[test]
+fn a_member_that_is_known_to_be_down_is_skipped_at_once() {
+    let mut scenario = UpdateScenario::new();
+    scenario.members["members"][1]["tcp_address"] = json!(scenario.lookupds[3]);
+    scenario.members["members"][1]["heard_ms"] = json!(60_000);
+    scenario
+        .update(&["--yes"], &[&[2], &[2, 0]])
+        .expect_stderr(0, "skipping member b: it does not respond");
+    assert_eq!(scenario.member_requests.load(Ordering::Relaxed), 1);
 }
 
 #[test]
