@@ -57,7 +57,7 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ROUNDS: usize = 5;
 
 /// The time within which an nsqd's change usually reaches the registry.
-const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
+pub(super) const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The time within which the registry shows that a member has stopped: an election, three seconds of silence, and a margin.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(8);

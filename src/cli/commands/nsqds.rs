@@ -31,7 +31,7 @@ use crate::cli::fleet::lookupds::{
 };
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, is_connected, select};
-use crate::cli::fleet::{Fleet, visit_each};
+use crate::cli::fleet::{Fleet, REGISTRATION_DELAY, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
     shell_quote,
@@ -39,7 +39,7 @@ use crate::cli::output::{
 use crate::error::{CliError, FailureKind};
 use crate::nsqd::client::identity::ExpectedProcess;
 use crate::nsqd::client::lookupds::{
-    AdditionError, add_lookupds, remove_lookupds, restore_lookupds,
+    AdditionError, LookupdRequests, add_lookupds, remove_lookupds, restore_lookupds,
 };
 use crate::nsqd::client::{NsqdClient, NsqdError, check_connect, try_addresses};
 use crate::text::escape::escape;
@@ -172,6 +172,12 @@ struct IdentifiedNsqd {
     state: NsqdState,
 }
 
+impl IdentifiedNsqd {
+    async fn responds(&self) -> bool {
+        self.client.detached().lookupds().await.is_ok()
+    }
+}
+
 /// An nsqd that cannot be changed.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct SkippedNsqd {
@@ -200,8 +206,19 @@ async fn run_update(
         .filter(is_optional)
         .map(|nsqd| nsqd.producer.address())
         .collect();
-    let (verified, skipped) =
+    let connected = selected
+        .iter()
+        .filter(|nsqd| !nsqd.members.is_empty() && !nsqd.hidden);
+    let connected = BTreeSet::from_iter(connected.map(|nsqd| nsqd.producer.address()));
+    let (verified, mut skipped) =
         verify_all(&fleet, selected, !update.nsqds.is_empty(), &members).await;
+    let failed = skipped.iter().map(|skipped| &*skipped.nsqd);
+    let stopped = find_stopped(
+        client,
+        failed.filter(|nsqd| connected.contains(*nsqd)).collect(),
+    )
+    .await;
+    skipped.retain(|skipped| !stopped.contains(&skipped.nsqd));
     let options = PlanOptions {
         members_per_nsqd: update.members.map(usize::from),
         drop_unreachable: update.replace,
@@ -258,6 +275,33 @@ async fn run_update(
         return Err(CliError::other(reason));
     }
     Ok(())
+}
+
+/// Finds and reports the nsqds that have stopped, among those that were connected and have since failed to respond.
+async fn find_stopped(client: &ClusterClient, failed: Vec<&str>) -> BTreeSet<String> {
+    if failed.is_empty() {
+        return BTreeSet::new();
+    }
+    // An nsqd closes its ports before its sessions.
+    tokio::time::sleep(REGISTRATION_DELAY).await;
+    let is_unlisted =
+        async |nsqd: &str| matches!(client.nsqd(nsqd).await, Ok(None)).then(|| nsqd.to_string());
+    let stopped = visit_each("looking for stopped nsqds", failed, is_unlisted).await;
+    let stopped = BTreeSet::from_iter(stopped.into_iter().flatten());
+    for nsqd in &stopped {
+        print_note(&format!(
+            "skipping {}: it has stopped meanwhile",
+            escape(nsqd)
+        ));
+    }
+    stopped
+}
+
+/// Whether an nsqd has stopped since its verification.
+async fn has_stopped(client: &ClusterClient, nsqd: &IdentifiedNsqd) -> bool {
+    !nsqd.state.connected.is_empty()
+        && !nsqd.responds().await
+        && !find_stopped(client, vec![&nsqd.name]).await.is_empty()
 }
 
 /// Refuses to drop the address of a member.
@@ -491,6 +535,9 @@ async fn apply_changes(
     for (nsqd, change) in changes {
         let started = Instant::now();
         if let Err(error) = apply_change(client, nsqd, change, members).await {
+            if has_stopped(client, nsqd).await {
+                continue;
+            }
             failures.push(error);
             break;
         }
@@ -501,8 +548,11 @@ async fn apply_changes(
             tokio::time::sleep(POLL_INTERVAL.saturating_sub(started.elapsed())).await;
         } else {
             // The nsqds usually have the same list, so a harmful change shows at the first of them.
-            failures.extend(check.await.err());
-            has_checked_a_drop = !change.dropped.is_empty();
+            match check.await {
+                Ok(CheckResult::Passed) => has_checked_a_drop = !change.dropped.is_empty(),
+                Ok(CheckResult::NsqdStopped) => {}
+                Err(error) => failures.push(error),
+            }
         }
         while let Some(joined) = checks.try_join_next() {
             let checked = joined.unwrap_or_else(|error| Err(CliError::other(error.to_string())));
@@ -555,23 +605,34 @@ async fn apply_change(
     Ok(())
 }
 
+enum CheckResult {
+    Passed,
+    NsqdStopped,
+}
+
 /// Reports an nsqd as updated, or restores the dropped addresses if the nsqd turns out to need one of them.
 async fn check_change(
     client: Rc<ClusterClient>,
     nsqd: IdentifiedNsqd,
     change: ListChange,
-) -> Result<(), CliError> {
+) -> Result<CheckResult, CliError> {
     if !change.dropped.is_empty()
         && let Some(lost) = find_lost_member(&client, &nsqd, &change).await
     {
-        let outcome =
-            describe_restoration(restore_lookupds(&nsqd.client.detached(), &change.dropped).await);
+        let restored = restore_lookupds(&nsqd.client.detached(), &change.dropped).await;
+        // An nsqd that the drop has cut off is unlisted too, so only a closed port shows a stop.
+        if matches!(restored, Err(NsqdError::Unreachable { .. }))
+            && !find_stopped(&client, vec![&nsqd.name]).await.is_empty()
+        {
+            return Ok(CheckResult::NsqdStopped);
+        }
+        let outcome = describe_restoration(restored);
         let reason =
             format!("it needs one of the dropped addresses to reach {lost}, and {outcome}");
         return Err(CliError::other(reason).context(escape(&nsqd.name)));
     }
     print_note(&format!("updated {}", escape(&nsqd.name)));
-    Ok(())
+    Ok(CheckResult::Passed)
 }
 
 /// Says whether an nsqd has got its earlier list again, as the end of a sentence about the nsqd.
@@ -582,7 +643,7 @@ fn describe_restoration(result: Result<(), NsqdError>) -> String {
     }
 }
 
-/// Waits until an nsqd is connected to these members. After the timeout, returns a member that is still missing.
+/// Waits until an nsqd is connected to these members. If it gives up, it returns a member that is still missing.
 async fn wait_for_registration(
     client: &ClusterClient,
     nsqd: &IdentifiedNsqd,
@@ -594,7 +655,10 @@ async fn wait_for_registration(
         let Some(missing) = members.iter().find(|member| !connected.contains(member)) else {
             return Ok(());
         };
-        if started.elapsed() > REGISTRATION_TIMEOUT {
+        // An nsqd that has lost all its sessions, and no longer responds, has probably stopped.
+        let is_gone =
+            connected.is_empty() && !nsqd.state.connected.is_empty() && !nsqd.responds().await;
+        if is_gone || started.elapsed() > REGISTRATION_TIMEOUT {
             return Err(missing.clone());
         }
         tokio::time::sleep(interval).await;

@@ -205,6 +205,13 @@ impl FleetSurvey {
         found
     }
 
+    /// Leaves out an nsqd that has stopped during the survey.
+    pub(crate) fn forget(&mut self, nsqd: &str) {
+        self.registry.nsqds.remove(nsqd);
+        self.reports.remove(nsqd);
+        self.failures.remove(nsqd);
+    }
+
     /// Records an nsqd's response, with any doubt that it is the only one at its address. It replaces an earlier response.
     pub(super) fn record(
         &mut self,

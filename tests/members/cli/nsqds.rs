@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
+use crate::support::imitated_nsqd::ImitatedNsqd;
 use crate::support::nsqd::nsqd_http_port;
 use crate::support::update_scenario::{UpdateScenario, nsqd_info};
-use crate::support::{free_port, mock_http};
+use crate::support::{free_port, mock_http, wait_until};
 
 #[test]
 fn only_the_requested_changes_are_made() {
@@ -146,6 +147,41 @@ fn an_uncertain_address_is_dropped_only_by_the_command_that_is_printed() {
     scenario
         .update(&["--drop=0.0.0.0:1", "--yes"], &[&[0, 1, 3]])
         .expect_code(6);
+}
+
+#[test]
+fn an_nsqd_that_stops_during_a_command_is_no_failure_but_one_that_only_stops_responding_is() {
+    let cluster = Cluster::start(2, &[]);
+    let ports = [0, 1].map(|index| cluster.members[index].http_port);
+    let update = &["nsqds", "update", "--yes"][..];
+    for (args, last_request, stops) in [
+        (&["doctor"][..], "GET /stats", true),
+        (&["doctor"], "GET /stats", false),
+        (update, "GET /info", true),
+        (update, "GET /info", false),
+        (update, "PUT /config/nsqlookupd_tcp_addresses", true),
+    ] {
+        let nsqd = ImitatedNsqd::start(&cluster.members[0], &[]);
+        nsqd.intercept(move |_, state| {
+            let has_failed = state.requests.iter().any(|request| request == last_request);
+            if has_failed && stops {
+                state.disconnect();
+            }
+            has_failed.then(|| (0, String::new()))
+        });
+        let output = run_cli(&ports, args);
+        let text = output.stdout.clone() + &output.stderr;
+        if args == update {
+            assert_eq!(text.contains("it has stopped meanwhile"), stops, "{text}");
+            output.expect_code((!stops).into());
+        } else {
+            assert_eq!(text.contains(&nsqd.address), !stops, "{text}");
+        }
+        nsqd.state().disconnect();
+        wait_until("the nsqd is unlisted", || {
+            cluster.members[0].get_with_retry("/nsqds").body == r#"{"nsqds":[]}"#
+        });
+    }
 }
 
 #[test]

@@ -28,6 +28,12 @@ pub(super) struct Probe {
     pub(super) lookupds: Result<Option<LookupdList>, NsqdError>,
 }
 
+impl Probe {
+    pub(super) fn has_failed(&self) -> bool {
+        self.result != ProbeResult::Identified || self.lookupds.is_err()
+    }
+}
+
 /// An nsqd's lookupds.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LookupdList {

@@ -1,20 +1,20 @@
 //! Collects the evidence: queries each endpoint, as consumers and new nsqds would, and then takes the survey.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::discovery::find_other_members;
 use super::evidence::{ChannelsError, Evidence, MemberReport, SurveyedMember, SurveyedNsqd};
-use super::probe::{VISITS_TIMEOUT, classify_lookupds, survey_and_probe};
+use super::probe::{Probe, VISITS_TIMEOUT, classify_lookupds, survey_and_probe};
 use crate::api::{ClusterHealth, ClusterStatus, RegisteredNsqd};
 use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
-use crate::cli::fleet::Fleet;
 use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address, shares_tcp_address};
 use crate::cli::fleet::survey::Scope;
+use crate::cli::fleet::{Fleet, REGISTRATION_DELAY};
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
 use crate::net::address::{is_loopback, split_host_port};
@@ -58,9 +58,16 @@ pub(super) async fn collect_evidence(
         timeout: Some(VISITS_TIMEOUT),
     };
     let fleet = Fleet::with_tls(&client, tls);
-    let (survey, mut probes) = survey_and_probe(&fleet, &scope)
+    let (mut survey, mut probes) = survey_and_probe(&fleet, &scope)
         .await
         .map_err(|error| survey_error(&[error]))?;
+
+    let has_failures = !survey.failures.is_empty() || probes.values().any(Probe::has_failed);
+    let remaining = if has_failures {
+        list_remaining(&client, &responding).await
+    } else {
+        None
+    };
 
     let classified = async {
         if registered.is_empty() {
@@ -75,6 +82,13 @@ pub(super) async fn collect_evidence(
     });
 
     for (registered, mut nsqd) in registered.into_iter().zip(surveyed) {
+        if remaining
+            .as_ref()
+            .is_some_and(|remaining| !remaining.contains(&nsqd.address()))
+        {
+            survey.forget(&nsqd.address());
+            continue;
+        }
         if !survey.registry.may_concern(&nsqd.address(), topic) {
             continue;
         }
@@ -186,6 +200,21 @@ async fn list_nsqds(
         }
     }
     nsqds.into_values().unzip()
+}
+
+/// Lists the nsqds again, because one that has stopped meanwhile is no fault. Returns `None` if any list is missing.
+async fn list_remaining(
+    client: &ClusterClient,
+    responding: &[(Address, ClusterStatus)],
+) -> Option<BTreeSet<String>> {
+    // An nsqd closes its ports before its sessions.
+    tokio::time::sleep(REGISTRATION_DELAY).await;
+    let mut evidence = Evidence::default();
+    let (_, nsqds) = list_nsqds(client, responding, &mut evidence).await;
+    evidence
+        .skipped_checks
+        .is_empty()
+        .then(|| nsqds.iter().map(SurveyedNsqd::address).collect())
 }
 
 /// Records which members can be given to nsqds, and returns what recognizes the members in an nsqd's list. Fails if the
