@@ -77,7 +77,7 @@ impl NsqdStats {
 
     /// How many messages the topics have received since the nsqd started, if all of them say so.
     pub(crate) fn received(&self) -> Option<u64> {
-        let mut counts = self.topics.iter().map(|topic| topic.message_count);
+        let mut counts = self.topics.iter().map(TopicStats::received);
         counts.try_fold(0, |sum: u64, count| Some(sum.saturating_add(count?)))
     }
 
@@ -151,6 +151,11 @@ impl MessageCount {
 }
 
 impl TopicStats {
+    /// How many messages it has received since the nsqd started, if the nsqd says so.
+    pub(crate) fn received(&self) -> Option<u64> {
+        self.message_count
+    }
+
     /// Whether any channel has received a message. The topic's own count cannot tell, because nsqd reads it later than
     /// the depth, while publishers go on. The counts begin again at a restart, but the depths stay.
     pub(crate) fn has_passed_messages_on(&self) -> bool {

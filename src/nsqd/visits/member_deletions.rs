@@ -37,7 +37,6 @@ pub(super) enum Finding {
 }
 
 impl DeletionCheck {
-    /// `response` has the statistics of only this topic.
     pub(super) fn evaluate(&self, topic: &str, response: &NsqdStats) -> Finding {
         let Some(stats) = response.topic(topic) else {
             return Finding::NoEvidence;
@@ -45,7 +44,7 @@ impl DeletionCheck {
         let mut channels = self.channels.clone();
         channels.retain(|channel| !stats.has_channel(channel));
         let may_have_backlog = stats.channels.iter().any(may_hold_messages);
-        match (self.received_before, response.received()) {
+        match (self.received_before, stats.received()) {
             _ if channels.is_empty() => Finding::NoEvidence,
             (None, _) if !may_have_backlog => Finding::Confirmed(channels),
             (None, received_before @ Some(_)) => Finding::MayBeDraining(DeletionCheck {
@@ -70,13 +69,15 @@ mod tests {
 
     use super::*;
 
-    /// The statistics of the topic `orders`, with one channel.
+    /// The statistics of the topic `orders` with one channel, and of a busy topic, which must not count.
     fn stats(channel: &str, depth: i64, received: Option<u64>) -> NsqdStats {
         let channels = [json!({ "channel_name": channel, "depth": depth })];
         let topic = json!({
             "topic_name": "orders", "depth": 0, "message_count": received, "channels": channels
         });
-        serde_json::from_value(json!({ "topics": [topic] })).unwrap()
+        let busy =
+            json!({ "topic_name": "clicks", "depth": 9, "message_count": 9, "channels": [] });
+        serde_json::from_value(json!({ "topics": [busy, topic] })).unwrap()
     }
 
     #[test]
