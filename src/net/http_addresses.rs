@@ -4,7 +4,7 @@
 
 use raftlookupd_raft::health::ReportedValue;
 
-/// The key has the ID, because a member shares its name with its replacement.
+/// The key has the ID, because a member shares its name with its replacement. Members of other versions recognize this text.
 fn key(id: u64) -> String {
     format!("HTTP address of member {id}")
 }

@@ -23,6 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// nsqd sends Go's default. A request by `doctor` or curl proves nothing about nsqds.
 const NSQD_USER_AGENT: &[u8] = b"Go-http-client/";
 
+/// Members of other versions recognize this text.
 const ASKED_SETTING: &str = "the address at which nsqds have asked for channels";
 
 /// The check of one member.

@@ -94,3 +94,41 @@ impl SettingsExchange {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::AccessRules;
+
+    /// The keys look like prose, but a member of another version finds the values only by these exact texts.
+    #[test]
+    fn the_texts_that_members_report_never_change() {
+        let mut values = vec![
+            http_address_setting(7, "a:4161"),
+            BroadcastCheck::default().setting(),
+        ];
+        values.extend([None, Some(0), Some(1)].map(repair_setting));
+        values.extend(expiry_settings([("tls-cert", 1..2)].into()));
+        let texts = values.iter().map(|it| format!("{}={}", it.key, it.value));
+        assert_eq!(
+            Vec::from_iter(texts),
+            [
+                "HTTP address of member 7=a:4161",
+                "the address at which nsqds have asked for channels=",
+                "the state of repairs=off",
+                "the state of repairs=working",
+                "the state of repairs=failing",
+                "the expiry of --tls-cert=2",
+                "the start of the validity of --tls-cert=1",
+            ]
+        );
+        let rules = AccessRules::parse(r#"anonymous = ["read"]"#).unwrap();
+        assert_eq!(
+            from_access_rules(&rules).map(|it| it.key),
+            [
+                "anonymous in --auth-file",
+                "the checksum of the tokens in --auth-file"
+            ]
+        );
+    }
+}

@@ -104,7 +104,7 @@ use retention::Retention;
 pub use retention::{IdleAgeKey, IdleName, RetentionStatus};
 use revisions::Revisions;
 pub use revisions::{PRODUCERS_PER_REVISION, Revision};
-pub use stranded::{Stranded, StrandedCursor, StrandedGroup, StrandedScan};
+pub use stranded::{LATE_SESSION_DELAY_MS, Stranded, StrandedCursor, StrandedGroup, StrandedScan};
 use topic::Topic;
 use topics::DeletedChannels;
 

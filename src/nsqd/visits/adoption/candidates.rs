@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::close::Close;
+use raftlookupd_raft::storage::registry::db::LATE_SESSION_DELAY_MS;
 use raftlookupd_raft::storage::registry::values::{MemberId, ProducerId, UnixMillis};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -20,6 +21,9 @@ use crate::nsqd::visits::scheduler::Time;
 
 /// Longer than a member's restart and its nsqds' reconnection, which must change no list.
 pub(super) const ADOPTION_DELAY: Duration = Duration::from_secs(45);
+
+// The registry recognizes an adoption only by the lateness of its session.
+const _: () = assert!((LATE_SESSION_DELAY_MS as u128) < ADOPTION_DELAY.as_millis());
 
 /// Long enough to try both addresses of a member.
 const TURN_INTERVAL: Duration = Duration::from_secs(15);

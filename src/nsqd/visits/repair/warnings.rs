@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use raftlookupd_raft::health::ReportedValue;
 
+/// Members of other versions recognize this text, and those of the states.
 const STATE_SETTING: &str = "the state of repairs";
 
 /// What a member without repairs says about itself.
