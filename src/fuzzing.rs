@@ -37,8 +37,8 @@ pub fn v1_connection(input: &[u8]) {
     for action in others {
         match action {
             Action::Ping => {}
-            Action::Attach(..) => assert!(!std::mem::replace(&mut identified, true)),
-            Action::Claim(topic, channel) | Action::Release(topic, channel) => {
+            Action::Identify(..) => assert!(!std::mem::replace(&mut identified, true)),
+            Action::Register(topic, channel) | Action::Unregister(topic, channel) => {
                 let mut names = [topic].into_iter().chain(channel);
                 assert!(identified && names.all(|name| is_valid_name(name.as_bytes())));
             }

@@ -56,7 +56,7 @@ impl BroadcastCheck {
             return;
         }
         match action {
-            Action::Claim(topic, None) => {
+            Action::Register(topic, None) => {
                 let is_new = owner.read(|owner, db| {
                     !owner.is_withheld(session, topic)
                         && owner.listing_state(session, topic, db) != ListingState::Registered

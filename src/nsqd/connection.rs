@@ -286,7 +286,7 @@ impl Connection<'_> {
             self.command_deadline = None;
             // In nsqlookupd, a name that was registered and then unregistered stays listed. Here the two commands would
             // cancel out while the REGISTER is undecided, so the UNREGISTER waits for the REGISTER's response.
-            if matches!(action, Action::Release(..)) && !self.responses.is_empty() {
+            if matches!(action, Action::Unregister(..)) && !self.responses.is_empty() {
                 self.deferred_action = Some(action);
                 return false;
             }
@@ -316,7 +316,8 @@ impl Connection<'_> {
 
     /// Turns an IDENTIFY into an error if this client may not announce its broadcast address.
     fn check_announce_allow(&self, action: Action) -> Action {
-        let (Action::Attach(producer, _), Some(allowlist)) = (&action, &self.state.announce_allow)
+        let (Action::Identify(producer, _), Some(allowlist)) =
+            (&action, &self.state.announce_allow)
         else {
             return action;
         };
@@ -347,14 +348,14 @@ impl Connection<'_> {
                 Some(QueuedResponse::Verdict(timer, outcome))
             }
             (Action::Ping, None) => Some(QueuedResponse::Body(OK.to_vec())),
-            (Action::Attach(producer, info), _) => {
+            (Action::Identify(producer, info), _) => {
                 self.identify(producer, info).await;
                 Some(QueuedResponse::Body(self.state.identify_response.body()))
             }
-            (Action::Claim(topic, channel), Some(session)) => {
+            (Action::Register(topic, channel), Some(session)) => {
                 Some(self.register(session, &topic, channel.as_deref()))
             }
-            (Action::Release(topic, channel), Some(session)) => {
+            (Action::Unregister(topic, channel), Some(session)) => {
                 let timer = timer(CommandKind::Unregister);
                 self.must_drain_responses = true;
                 let channel = channel.as_deref();
@@ -365,7 +366,7 @@ impl Connection<'_> {
                 let outcome = owner.unregister(session, &topic, channel);
                 Some(QueuedResponse::Verdict(timer, outcome))
             }
-            (Action::Claim(..) | Action::Release(..), None) => {
+            (Action::Register(..) | Action::Unregister(..), None) => {
                 debug_assert!(false, "the protocol refuses registrations before IDENTIFY");
                 *is_open = false;
                 None

@@ -31,12 +31,12 @@ const RETAINED_BUFFER_BYTES: usize = 4 * 1024;
 pub enum Action {
     /// Record that the nsqd is alive, and respond with `OK`.
     Ping,
-    /// Attach the nsqd, then respond with this member's identity.
-    Attach(ProducerId, PeerInfo),
-    /// Make the claim, then respond.
-    Claim(String, Option<String>),
-    /// Release the claim, then respond.
-    Release(String, Option<String>),
+    /// Open a session for the nsqd, then respond with this member's identity.
+    Identify(ProducerId, PeerInfo),
+    /// Register the topic or channel, then respond.
+    Register(String, Option<String>),
+    /// Unregister the topic or channel, then respond.
+    Unregister(String, Option<String>),
     /// Respond with the error, then close.
     Fail(ProtocolError),
     /// Close without a response.
@@ -213,7 +213,7 @@ impl Decoder {
             Ok((producer, info)) => {
                 self.state = DecoderState::Line;
                 self.is_identified = true;
-                DecodeStep::Emit(Action::Attach(producer, info))
+                DecodeStep::Emit(Action::Identify(producer, info))
             }
             Err(error) => DecodeStep::fail(error),
         }
@@ -268,8 +268,8 @@ fn parse_registration<'a>(
     // Valid names are ASCII.
     let text = |name| str::from_utf8(name).unwrap_or_default().to_owned();
     Ok(match verb {
-        RegistrationVerb::Register => Action::Claim(text(topic), channel.map(text)),
-        RegistrationVerb::Unregister => Action::Release(text(topic), channel.map(text)),
+        RegistrationVerb::Register => Action::Register(text(topic), channel.map(text)),
+        RegistrationVerb::Unregister => Action::Unregister(text(topic), channel.map(text)),
     })
 }
 
@@ -475,9 +475,9 @@ mod tests {
             while let Some(action) = decoder.next_action() {
                 actions.push(match action {
                     Action::Ping => "ping".into(),
-                    Action::Attach(id, _) => format!("attach {}", id.broadcast_address),
-                    Action::Claim(topic, channel) => format!("claim {topic} {channel:?}"),
-                    Action::Release(topic, channel) => format!("release {topic} {channel:?}"),
+                    Action::Identify(id, _) => format!("identify {}", id.broadcast_address),
+                    Action::Register(topic, channel) => format!("register {topic} {channel:?}"),
+                    Action::Unregister(topic, channel) => format!("unregister {topic} {channel:?}"),
                     Action::Fail(error) => String::from_utf8(error.to_bytes()).unwrap(),
                     Action::Close => "close".into(),
                 });
@@ -516,11 +516,11 @@ mod tests {
             &bytes,
             &[
                 "ping",
-                "attach h1",
-                r#"claim t Some("c")"#,
-                "claim t None",
-                r#"release t Some("c")"#,
-                "release t None",
+                "identify h1",
+                r#"register t Some("c")"#,
+                "register t None",
+                r#"unregister t Some("c")"#,
+                "unregister t None",
                 "ping",
                 "close",
             ],
@@ -551,7 +551,7 @@ mod tests {
     #[test]
     fn rejects_a_second_identify() {
         let twice = [after_magic(&identify(BODY)), identify(BODY)].concat();
-        check(&twice, &["attach h1", "E_INVALID cannot IDENTIFY again"]);
+        check(&twice, &["identify h1", "E_INVALID cannot IDENTIFY again"]);
     }
 
     #[test]
