@@ -9,11 +9,11 @@ mod peer_address;
 pub(crate) mod preflight;
 pub mod restart;
 mod scheduled_backups;
-mod settings_exchange;
 pub mod signals;
 mod supervisor;
 pub mod system_limits;
 pub(crate) mod systemd;
+mod value_exchange;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ use listeners::{Listeners, local_address};
 use node_start::{PeerInterface, node_config, start_node};
 use panics::PanicMonitor;
 use scheduled_backups::ScheduledBackups;
-use settings_exchange::SettingsExchange;
 use supervisor::{Servers, Supervisor};
+use value_exchange::ValueExchange;
 
 /// How long the Raft node may take to shut down. All acknowledged data is on disk already.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -157,7 +157,7 @@ struct Member {
     visits: Option<Arc<Visits>>,
     max_visits: usize,
     broadcast_check: Arc<BroadcastCheck>,
-    settings_exchange: SettingsExchange,
+    value_exchange: ValueExchange,
     local_token: Arc<LocalToken>,
     /// The Raft node, as soon as it runs.
     started: Option<NodeHandle>,
@@ -202,7 +202,7 @@ impl Member {
         });
         let http_address = join_host_port(config.broadcast_address(), http_port);
         let broadcast_check = Arc::new(BroadcastCheck::new(http_address.clone()));
-        let settings_exchange = SettingsExchange::new(
+        let value_exchange = ValueExchange::new(
             &config,
             http_address,
             security.auth.clone(),
@@ -217,7 +217,7 @@ impl Member {
             visits,
             max_visits: limits.visits,
             broadcast_check,
-            settings_exchange,
+            value_exchange,
             local_token: Arc::default(),
             started: None,
             loaded,
@@ -300,7 +300,7 @@ impl Member {
         let (node, dir) = start_node(&data_path, config, &self.owner, &peers.startup).await?;
         data_path.log_choice(&self.config, &dir);
         log_summary(&self.config, &node);
-        self.settings_exchange.publish(&node);
+        self.value_exchange.publish(&node);
         self.started = Some(node.clone());
         let address = AnnouncedAddress::load(&dir, &peers.tcp_address).await;
         let address_write = address.begin(&self.owner, node.peer_processes().inherited);
@@ -373,7 +373,7 @@ impl Member {
 
     fn spawn_node_tasks(&self, node: &NodeHandle, address: AnnouncedAddress, tasks: &mut Tasks) {
         tasks.spawn_finite(address.store_when_settled(self.owner.clone()));
-        tasks.spawn(self.settings_exchange.clone().run(node.clone()));
+        tasks.spawn(self.value_exchange.clone().run(node.clone()));
         if let Some(schedule) = self.config.backup_schedule() {
             let backups = ScheduledBackups {
                 schedule,

@@ -74,8 +74,8 @@ const SECURITY_FLAGS: [SecurityFlag; 9] = [
 const SET: &str = "set";
 const NOT_SET: &str = "not set";
 
-const ANONYMOUS_SETTING: &str = "anonymous in --auth-file";
-const TOKENS_SETTING: &str = "the checksum of the tokens in --auth-file";
+const ANONYMOUS_KEY: &str = "anonymous in --auth-file";
+const TOKENS_KEY: &str = "the checksum of the tokens in --auth-file";
 
 /// A member's security settings that cannot change while it runs.
 pub(crate) fn from_config(config: &Config) -> Vec<ReportedValue> {
@@ -90,10 +90,10 @@ pub(crate) fn from_config(config: &Config) -> Vec<ReportedValue> {
 pub(crate) fn from_access_rules(rules: &AccessRules) -> [ReportedValue; 2] {
     [
         setting(
-            ANONYMOUS_SETTING,
+            ANONYMOUS_KEY,
             &format!("[{}]", rules.anonymous_scopes().join(", ")),
         ),
-        setting(TOKENS_SETTING, &format!("{:04x}", rules.checksum())),
+        setting(TOKENS_KEY, &format!("{:04x}", rules.checksum())),
     ]
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn compare(members: &[(String, Vec<ReportedValue>)]) -> SecurityDiffe
     for flag in SECURITY_FLAGS
         .iter()
         .map(|flag| flag.name)
-        .chain([ANONYMOUS_SETTING, TOKENS_SETTING])
+        .chain([ANONYMOUS_KEY, TOKENS_KEY])
     {
         let mut by_value: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (name, settings) in members {

@@ -190,7 +190,7 @@ pub(super) fn encode_alarms(encoder: &mut Encoder, node: &NodeHandle) {
         "type",
         Alarm::KINDS.map(|kind| (kind, u8::from(is_raised(kind)))),
     );
-    let members = node.settings_by_member();
+    let members = node.values_by_member();
     let outliers = compare(&members).outliers;
     let differs = members
         .iter()

@@ -1,6 +1,6 @@
 //! Passes the HTTP address that a member announces to the other members, so that commands can find every member. PURE.
 //!
-//! The address travels among the settings that members report without comparing them.
+//! The address travels among the values that members report without comparing them.
 
 use raftlookupd_raft::health::ReportedValue;
 
@@ -10,7 +10,7 @@ fn key(id: u64) -> String {
 }
 
 /// What the member with this ID reports.
-pub(crate) fn http_address_setting(id: u64, address: &str) -> ReportedValue {
+pub(crate) fn http_address_value(id: u64, address: &str) -> ReportedValue {
     ReportedValue {
         key: key(id),
         value: address.into(),
@@ -23,6 +23,6 @@ pub(crate) fn find_http_address(
     id: u64,
 ) -> Option<String> {
     let key = key(id);
-    let mut settings = members.iter().flat_map(|(_, settings)| settings);
-    Some(settings.find(|setting| setting.key == key)?.value.clone())
+    let mut values = members.iter().flat_map(|(_, values)| values);
+    Some(values.find(|reported| reported.key == key)?.value.clone())
 }

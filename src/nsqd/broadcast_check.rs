@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const NSQD_USER_AGENT: &[u8] = b"Go-http-client/";
 
 /// Members of other versions recognize this text.
-const ASKED_SETTING: &str = "the address at which nsqds have asked for channels";
+const ASKED_KEY: &str = "the address at which nsqds have asked for channels";
 
 /// The check of one member.
 #[derive(Debug, Default)]
@@ -82,21 +82,21 @@ impl BroadcastCheck {
     }
 
     /// What this member reports to the others.
-    pub(crate) fn setting(&self) -> ReportedValue {
+    pub(crate) fn reported_value(&self) -> ReportedValue {
         let address = self
             .was_asked
             .load(Ordering::Relaxed)
             .then(|| self.address.clone());
         ReportedValue {
-            key: ASKED_SETTING.into(),
+            key: ASKED_KEY.into(),
             value: address.unwrap_or_default(),
         }
     }
 
     /// Members that announce one address are behind a load balancer, so a request to any of them counts for all.
     pub(crate) fn on_reports(&self, members: &[(String, Vec<ReportedValue>)]) {
-        let mut settings = members.iter().flat_map(|(_, settings)| settings);
-        if settings.any(|setting| setting.key == ASKED_SETTING && setting.value == self.address) {
+        let mut values = members.iter().flat_map(|(_, values)| values);
+        if values.any(|reported| reported.key == ASKED_KEY && reported.value == self.address) {
             self.was_asked.store(true, Ordering::Relaxed);
         }
     }
@@ -217,7 +217,7 @@ mod tests {
         let may_warn = || {
             let members = checks
                 .each_ref()
-                .map(|check| (String::new(), vec![check.setting()]));
+                .map(|check| (String::new(), vec![check.reported_value()]));
             checks.each_ref().map(|check| {
                 check.on_reports(&members);
                 check.may_warn()

@@ -1,6 +1,6 @@
 //! Warns about certificates that expire soon at any member. PURE.
 //!
-//! Members report their expiries among their settings.
+//! Members report their expiries to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,9 +20,9 @@ const LIFETIME_DIVISOR: u64 = 4;
 const EXPIRY_PREFIX: &str = "the expiry of --";
 const START_PREFIX: &str = "the start of the validity of --";
 
-/// The settings that report the validity period of the certificate in the file of each flag, in seconds since the Unix epoch.
-pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<ReportedValue> {
-    let to_settings = |(flag, period): (&str, Range<u64>)| {
+/// The values that report the validity period of the certificate in the file of each flag, in seconds since the Unix epoch.
+pub(crate) fn expiry_values(periods: BTreeMap<&str, Range<u64>>) -> Vec<ReportedValue> {
+    let to_values = |(flag, period): (&str, Range<u64>)| {
         [(EXPIRY_PREFIX, period.end), (START_PREFIX, period.start)].map(|(prefix, seconds)| {
             ReportedValue {
                 key: format!("{prefix}{flag}"),
@@ -30,27 +30,27 @@ pub(crate) fn expiry_settings(periods: BTreeMap<&str, Range<u64>>) -> Vec<Report
             }
         })
     };
-    periods.into_iter().flat_map(to_settings).collect()
+    periods.into_iter().flat_map(to_values).collect()
 }
 
-/// The times in the settings with this prefix, by flag.
-fn decode<'a>(settings: &'a [ReportedValue], prefix: &str) -> BTreeMap<&'a str, u64> {
-    let decode = |setting: &'a ReportedValue| {
+/// The times in the values with this prefix, by flag.
+fn decode<'a>(values: &'a [ReportedValue], prefix: &str) -> BTreeMap<&'a str, u64> {
+    let decode = |reported: &'a ReportedValue| {
         Some((
-            setting.key.strip_prefix(prefix)?,
-            setting.value.parse().ok()?,
+            reported.key.strip_prefix(prefix)?,
+            reported.value.parse().ok()?,
         ))
     };
-    settings.iter().filter_map(decode).collect()
+    values.iter().filter_map(decode).collect()
 }
 
 /// One sentence for each certificate that has expired or expires soon, the earliest first. `now` is in seconds since
 /// the Unix epoch.
 pub(crate) fn expiry_warnings(members: &[(String, Vec<ReportedValue>)], now: u64) -> Vec<String> {
     let mut expiring: BTreeMap<(u64, &str), BTreeSet<&str>> = BTreeMap::new();
-    for (member, settings) in members {
-        let starts = decode(settings, START_PREFIX);
-        for (flag, expiry) in decode(settings, EXPIRY_PREFIX) {
+    for (member, values) in members {
+        let starts = decode(values, START_PREFIX);
+        for (flag, expiry) in decode(values, EXPIRY_PREFIX) {
             let Some(start) = starts.get(flag) else {
                 continue;
             };
@@ -90,7 +90,7 @@ mod tests {
                 ("tls-cert", 0..day * DAY),
                 ("peer-tls-root-ca-file", 0..110 * DAY),
             ];
-            (name.to_string(), expiry_settings(periods.into()))
+            (name.to_string(), expiry_values(periods.into()))
         };
         let members = [
             member("b", 114),
@@ -114,8 +114,8 @@ mod tests {
         for (lifetime, warning_period) in
             [(DAY, 6 * HOUR), (6 * DAY, 36 * HOUR), (90 * DAY, 14 * DAY)]
         {
-            let settings = expiry_settings([("tls-cert", expiry - lifetime..expiry)].into());
-            let members = [("a".to_string(), settings)];
+            let values = expiry_values([("tls-cert", expiry - lifetime..expiry)].into());
+            let members = [("a".to_string(), values)];
             let count = |left: u64| expiry_warnings(&members, expiry - left).len();
             assert_eq!(
                 [lifetime, warning_period, warning_period - 1].map(count),
@@ -127,10 +127,10 @@ mod tests {
 
     #[test]
     fn the_settings_have_the_names_that_peers_recognize() {
-        let settings = expiry_settings([("tls-cert", 1..2)].into());
-        let settings = Vec::from_iter(settings.iter().map(|it| (&*it.key, &*it.value)));
+        let values = expiry_values([("tls-cert", 1..2)].into());
+        let values = Vec::from_iter(values.iter().map(|it| (&*it.key, &*it.value)));
         assert_eq!(
-            settings,
+            values,
             [
                 ("the expiry of --tls-cert", "2"),
                 ("the start of the validity of --tls-cert", "1")

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::listen;
 use crate::security::InterfaceSecurity;
-use crate::security::expiry::{expiry_settings, expiry_warnings};
+use crate::security::expiry::{expiry_values, expiry_warnings};
 use crate::text::durations::unix_millis;
 use crate::text::user_file;
 use crate::version;
@@ -56,7 +56,7 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
     }
     let members = [(
         config.name().into(),
-        expiry_settings(metrics.certificate_periods()),
+        expiry_values(metrics.certificate_periods()),
     )];
     for warning in expiry_warnings(&members, unix_millis() / 1000) {
         tracing::warn!("{warning}");

@@ -42,7 +42,7 @@ struct MemberRecord {
     /// The address at which nsqds reach the member.
     tcp_address: Option<String>,
     /// The member's name, and its settings.
-    settings: Option<(String, Vec<ReportedValue>)>,
+    values: Option<(String, Vec<ReportedValue>)>,
 }
 
 /// What this member reports, and what the others have last reported.
@@ -84,8 +84,8 @@ impl Reports {
             .list(differing.into_values().collect(), self.setting_mismatches())
     }
 
-    /// The name and the last reported settings of each other member that `is_included` accepts.
-    pub(crate) fn peer_settings(
+    /// The name and the last reported values of each other member that `is_included` accepts.
+    pub(crate) fn peer_values(
         &self,
         is_included: impl Fn(MemberId) -> bool,
     ) -> Vec<(String, Vec<ReportedValue>)> {
@@ -93,7 +93,7 @@ impl Reports {
         members
             .iter()
             .filter(|(id, _)| is_included(**id))
-            .filter_map(|(_, record)| record.settings.clone())
+            .filter_map(|(_, record)| record.values.clone())
             .collect()
     }
 
@@ -101,14 +101,14 @@ impl Reports {
         let members = self.members.lock();
         members
             .values()
-            .filter_map(|record| record.settings.as_ref())
+            .filter_map(|record| record.values.as_ref())
             .flat_map(|(peer, theirs)| self.settings.differences(peer, theirs))
             .collect()
     }
 
-    fn record_settings(&self, id: MemberId, peer: &str, theirs: &[ReportedValue]) {
-        let settings = (peer.into(), theirs.into());
-        let previous = self.update(id, |record| record.settings.replace(settings));
+    fn record_values(&self, id: MemberId, peer: &str, theirs: &[ReportedValue]) {
+        let values = (peer.into(), theirs.into());
+        let previous = self.update(id, |record| record.values.replace(values));
         let (_, previous) = previous.unwrap_or_default();
         self.settings.log_changes(peer, &previous, theirs);
     }
@@ -246,8 +246,7 @@ impl ReportCollector {
                 return;
             }
         };
-        self.reports
-            .record_settings(id, &node.name, &report.settings);
+        self.reports.record_values(id, &node.name, &report.values);
         self.reports.record_tcp_address(id, report.tcp_address);
         self.reports
             .update(id, |record| record.alarms = report.alarms);
@@ -399,8 +398,8 @@ pub(crate) mod tests {
             settings(&[("--a", "1s"), ("--b", "2s"), ("--own", "3s")]),
         );
         let theirs = settings(&[("--a", "1s"), ("--b", "5s"), ("--new", "1s")]);
-        report.record_settings(2, "m2", &theirs);
-        report.record_settings(3, "m3", &settings(&[("--a", "1s"), ("--b", "2s")]));
+        report.record_values(2, "m2", &theirs);
+        report.record_values(3, "m3", &settings(&[("--a", "1s"), ("--b", "2s")]));
         let expected = SettingMismatch {
             flag: "--b".into(),
             own_value: "2s".into(),
@@ -408,9 +407,9 @@ pub(crate) mod tests {
             peer_value: "5s".into(),
         };
         assert_eq!(report.setting_mismatches(), [expected]);
-        report.record_settings(2, "m2", &settings(&[("--a", "1s"), ("--b", "2s")]));
+        report.record_values(2, "m2", &settings(&[("--a", "1s"), ("--b", "2s")]));
         assert_eq!(report.setting_mismatches(), []);
-        report.record_settings(2, "m2", &settings(&[("--a", "9s")]));
+        report.record_values(2, "m2", &settings(&[("--a", "9s")]));
         report.retain(|id| id != 2);
         assert_eq!(report.setting_mismatches(), []);
     }

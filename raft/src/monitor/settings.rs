@@ -9,7 +9,8 @@ use crate::health::{ReportedValue, SettingMismatch};
 #[derive(Debug)]
 pub(crate) struct SettingsComparison {
     own: Vec<ReportedValue>,
-    /// The settings whose differences are no alarm, such as those of security. The caller of the crate compares them.
+    /// The values whose differences are no alarm, such as addresses and the settings of security. The caller of the
+    /// crate compares them.
     informative: Mutex<Vec<ReportedValue>>,
 }
 
@@ -21,13 +22,13 @@ impl SettingsComparison {
         }
     }
 
-    /// All settings of this member. Peers do not compare the informative settings with their own.
+    /// All values that this member reports. Peers do not compare the informative ones with their own.
     pub(crate) fn for_peers(&self) -> Vec<ReportedValue> {
         [&self.own[..], &self.informative.lock()].concat()
     }
 
-    pub(crate) fn set_informative(&self, settings: Vec<ReportedValue>) {
-        *self.informative.lock() = settings;
+    pub(crate) fn set_informative(&self, values: Vec<ReportedValue>) {
+        *self.informative.lock() = values;
     }
 
     /// Either member may have settings that the other does not know.

@@ -479,29 +479,29 @@ impl NodeHandle {
         self.node.reports.own_alarms()
     }
 
-    /// Sets further settings that this member reports to its peers, and whose differences raise no alarm.
-    pub fn report_settings(&self, settings: Vec<ReportedValue>) {
-        self.node.reports.settings.set_informative(settings);
+    /// Sets further values that this member reports to its peers, and whose differences raise no alarm.
+    pub fn report_values(&self, values: Vec<ReportedValue>) {
+        self.node.reports.settings.set_informative(values);
     }
 
-    /// The name and the last reported settings of each member, including this one.
-    pub fn settings_by_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
-        self.settings_of(|_| true)
+    /// The name and the last reported values of each member, including this one.
+    pub fn values_by_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
+        self.values_of(|_| true)
     }
 
     /// The same for the members whose processes respond now.
-    pub fn settings_by_running_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
+    pub fn values_by_running_member(&self) -> Vec<(String, Vec<ReportedValue>)> {
         let contacts = self.node.peers.contacts();
-        self.settings_of(|id| is_running(contacts.since_last_response(id)))
+        self.values_of(|id| is_running(contacts.since_last_response(id)))
     }
 
-    fn settings_of(
+    fn values_of(
         &self,
         is_included: impl Fn(MemberId) -> bool,
     ) -> Vec<(String, Vec<ReportedValue>)> {
         let settings = &self.node.reports.settings;
         let mut members = vec![(self.node.config.name.clone(), settings.for_peers())];
-        members.extend(self.node.reports.peer_settings(is_included));
+        members.extend(self.node.reports.peer_values(is_included));
         members
     }
 

@@ -421,7 +421,7 @@ pub(crate) struct ReportRequest;
 pub(crate) struct MemberReport {
     pub(crate) alarms: Vec<RaisedAlarm>,
     /// What the program reports, such as its addresses, and the settings that members compare.
-    pub(crate) settings: Vec<ReportedValue>,
+    pub(crate) values: Vec<ReportedValue>,
     /// Always `None`, and never read. A placeholder, because fields are encoded by position.
     pub(crate) grace_cutoff: Option<UnixMillis>,
     /// `host:port` at which nsqds reach the member.

@@ -205,8 +205,8 @@ fn responses_are_unchanged() {
     let response = HelloResponse { identity: hello(), cluster_id: Some(8), is_loaded: true, cluster: Some(formed) };
     let progress = ReplicationProgress { id: 2, lag: Some(3), since_last_ack: Some(Duration::from_millis(5)) };
     let alarm = RaisedAlarm { member: "a".into(), kind: "no_space".into(), summary: "s".into() };
-    let setting = ReportedValue { key: "--f".into(), value: "v".into() };
-    let report = MemberReport { alarms: vec![alarm], settings: vec![setting], grace_cutoff: None, tcp_address: "h:1".into(), state_hash: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
+    let value = ReportedValue { key: "--f".into(), value: "v".into() };
+    let report = MemberReport { alarms: vec![alarm], values: vec![value], grace_cutoff: None, tcp_address: "h:1".into(), state_hash: Some(StateHashResponse { index: 9, state_hash: 6 }), progress: None };
     let log = LogInfo { term: 2, last_log_id: Some(log_id()), voters: vec![(1, "h1:4162".into())] };
     check_all_variants::<Response>(&[
         line(Response::Error(RemoteError::Loading), b"\x02\x00\x00"),

@@ -44,7 +44,7 @@ pub(in crate::http) async fn members(
         // This member has just joined, and learns the membership from the log.
         return Err(HttpError::Loading(None));
     }
-    let settings = node.settings_by_member();
+    let values = node.values_by_member();
     let members = status.members.into_iter().map(|member| Member {
         id: member.id,
         role: Role::from_flags(member.has_joined, member.is_voter),
@@ -58,13 +58,13 @@ pub(in crate::http) async fn members(
         name: member.name,
         peer_address: member.peer_address,
         tcp_address: member.tcp_address,
-        http_address: find_http_address(&settings, member.id),
+        http_address: find_http_address(&values, member.id),
     });
     ApiResponse::json(&Members {
         leader: status.leader,
         feature_level: status.feature_level,
         members: members.collect(),
-        security_flags: flags_in_use(&settings),
+        security_flags: flags_in_use(&values),
     })
 }
 

@@ -207,7 +207,7 @@ pub(in crate::http) async fn cluster_health(
             .iter()
             .map(|problem| serde_json::json!(problem))
             .collect(),
-        warnings: compare(&node.settings_by_member()).warnings,
+        warnings: compare(&node.values_by_member()).warnings,
         notices: notices(&node),
         alarms: alarms
             .map(|alarm| MemberAlarm {
@@ -223,9 +223,9 @@ pub(in crate::http) async fn cluster_health(
 
 /// What may become a problem later. These are not among the warnings, for each of which the doctor fails.
 fn notices(node: &NodeHandle) -> Vec<String> {
-    let settings = node.settings_by_member();
-    let mut notices = expiry_warnings(&settings, unix_millis() / 1000);
-    if let Some((name, _)) = settings.first() {
+    let values = node.values_by_member();
+    let mut notices = expiry_warnings(&values, unix_millis() / 1000);
+    if let Some((name, _)) = values.first() {
         notices.extend(clock_warning(name, unix_millis(), node.now()));
     }
     notices

@@ -69,7 +69,7 @@ pub(in crate::http) async fn cluster_status(
         pending_events: status.pending_events,
         pending_registrations: state.owner.counts().pending,
         repairs: state.visits.as_ref().map(|visits| visits.status()),
-        repair_warnings: repair_warnings(&node.settings_by_running_member()),
+        repair_warnings: repair_warnings(&node.values_by_running_member()),
         refused_connections: state.tcp_limiter.count_refused()
             + state.http_limiter.count_refused()
             + state

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raftlookupd_raft::health::ReportedValue;
 
 /// Members of other versions recognize this text, and those of the states.
-const STATE_SETTING: &str = "the state of repairs";
+const STATE_KEY: &str = "the state of repairs";
 
 /// What a member without repairs says about itself.
 pub(crate) const REPAIRS_OFF_NOTICE: &str =
@@ -16,14 +16,14 @@ const WORKING: &str = "working";
 const FAILING: &str = "failing";
 
 /// What a member reports, given the number of nsqds that it cannot repair; `None` if its repairs are off.
-pub(crate) fn repair_setting(unreachable_nsqds: Option<usize>) -> ReportedValue {
+pub(crate) fn repair_state_value(unreachable_nsqds: Option<usize>) -> ReportedValue {
     let state = match unreachable_nsqds {
         None => OFF,
         Some(0) => WORKING,
         Some(_) => FAILING,
     };
     ReportedValue {
-        key: STATE_SETTING.into(),
+        key: STATE_KEY.into(),
         value: state.into(),
     }
 }
@@ -31,12 +31,12 @@ pub(crate) fn repair_setting(unreachable_nsqds: Option<usize>) -> ReportedValue 
 /// Returns a sentence for each problem. Members that have not reported their state are left out.
 pub(crate) fn repair_warnings(members: &[(String, Vec<ReportedValue>)]) -> Vec<String> {
     let names_with = |states: &[&str]| {
-        let matches = |setting: &ReportedValue| {
-            setting.key == STATE_SETTING && states.contains(&&*setting.value)
+        let matches = |reported: &ReportedValue| {
+            reported.key == STATE_KEY && states.contains(&&*reported.value)
         };
         let names: BTreeSet<&str> = members
             .iter()
-            .filter(|(_, settings)| settings.iter().any(matches))
+            .filter(|(_, values)| values.iter().any(matches))
             .map(|(name, _)| &**name)
             .collect();
         (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
@@ -68,8 +68,8 @@ mod tests {
             ),
         ] {
             let members = [
-                ("b".into(), vec![repair_setting(b)]),
-                ("a".into(), vec![repair_setting(a)]),
+                ("b".into(), vec![repair_state_value(b)]),
+                ("a".into(), vec![repair_state_value(a)]),
                 ("silent".into(), Vec::new()),
             ];
             let warnings = repair_warnings(&members);

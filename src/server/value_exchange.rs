@@ -11,18 +11,18 @@ use crate::auth::AuthFile;
 use crate::config::Config;
 use crate::config::security::{compare, from_access_rules, from_config};
 use crate::metrics::Metrics;
-use crate::net::http_addresses::http_address_setting;
+use crate::net::http_addresses::http_address_value;
 use crate::nsqd::broadcast_check::BroadcastCheck;
 use crate::nsqd::visits::Visits;
-use crate::nsqd::visits::repair::warnings::repair_setting;
-use crate::security::expiry::expiry_settings;
+use crate::nsqd::visits::repair::warnings::repair_state_value;
+use crate::security::expiry::expiry_values;
 
 /// Interval between comparisons. The auth file may change while the member runs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What this member reports.
 #[derive(Clone)]
-pub(super) struct SettingsExchange {
+pub(super) struct ValueExchange {
     flags: Vec<ReportedValue>,
     http_address: String,
     auth: Option<Arc<AuthFile>>,
@@ -32,7 +32,7 @@ pub(super) struct SettingsExchange {
     broadcast_check: Arc<BroadcastCheck>,
 }
 
-impl SettingsExchange {
+impl ValueExchange {
     pub(super) fn new(
         config: &Config,
         http_address: String,
@@ -40,8 +40,8 @@ impl SettingsExchange {
         metrics: Arc<Metrics>,
         visits: Option<Arc<Visits>>,
         broadcast_check: Arc<BroadcastCheck>,
-    ) -> SettingsExchange {
-        SettingsExchange {
+    ) -> ValueExchange {
+        ValueExchange {
             flags: from_config(config),
             http_address,
             auth,
@@ -51,23 +51,23 @@ impl SettingsExchange {
         }
     }
 
-    /// Passes the current settings to the Raft node, from which the other members collect them.
+    /// Passes the current values to the Raft node, from which the other members collect them.
     pub(super) fn publish(&self, node: &NodeHandle) {
         let rules = self
             .auth
             .iter()
             .flat_map(|auth| auth.inspect(from_access_rules));
-        let expiries = expiry_settings(self.metrics.certificate_periods());
-        let settings = self.flags.iter().cloned().chain(rules).chain(expiries);
-        let repairs = repair_setting(
+        let expiries = expiry_values(self.metrics.certificate_periods());
+        let values = self.flags.iter().cloned().chain(rules).chain(expiries);
+        let repairs = repair_state_value(
             self.visits
                 .as_ref()
                 .map(|visits| visits.count_unreachable()),
         );
-        let address = http_address_setting(node.member_id(), &self.http_address);
-        node.report_settings(
-            settings
-                .chain([repairs, address, self.broadcast_check.setting()])
+        let address = http_address_value(node.member_id(), &self.http_address);
+        node.report_values(
+            values
+                .chain([repairs, address, self.broadcast_check.reported_value()])
                 .collect(),
         );
     }
@@ -78,9 +78,9 @@ impl SettingsExchange {
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;
             self.publish(&node);
-            let members = node.settings_by_member();
+            let members = node.values_by_member();
             self.broadcast_check.on_reports(&members);
-            if node.settings_by_running_member().len() < members.len() {
+            if node.values_by_running_member().len() < members.len() {
                 self.broadcast_check.on_silent_peer(Instant::now());
             }
             let warnings = compare(&members).warnings;
@@ -104,11 +104,11 @@ mod tests {
     #[test]
     fn the_texts_that_members_report_never_change() {
         let mut values = vec![
-            http_address_setting(7, "a:4161"),
-            BroadcastCheck::default().setting(),
+            http_address_value(7, "a:4161"),
+            BroadcastCheck::default().reported_value(),
         ];
-        values.extend([None, Some(0), Some(1)].map(repair_setting));
-        values.extend(expiry_settings([("tls-cert", 1..2)].into()));
+        values.extend([None, Some(0), Some(1)].map(repair_state_value));
+        values.extend(expiry_values([("tls-cert", 1..2)].into()));
         let texts = values.iter().map(|it| format!("{}={}", it.key, it.value));
         assert_eq!(
             Vec::from_iter(texts),
