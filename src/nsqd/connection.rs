@@ -94,8 +94,7 @@ async fn serve(
         command_deadline: None,
         creations: CreationDetector::default(),
     };
-    let stopped = connection.run(stop).await;
-    if !stopped {
+    if connection.run(stop).await == End::ConnectionClosed {
         if connection.speaks_v1 {
             upstream::exiting(remote);
         }
@@ -162,6 +161,14 @@ async fn maybe_accept_tls(
     }
 }
 
+/// Why a connection is no longer served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    ConnectionClosed,
+    /// The session is not closed, because a member that stops unlists no nsqd.
+    MemberStops,
+}
+
 struct Connection<'a> {
     stream: Socket,
     remote: SocketAddr,
@@ -188,8 +195,8 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves until the connection ends. Returns `true` if this member is stopping.
-    async fn run(&mut self, stop: CancellationToken) -> bool {
+    /// Serves until the connection ends.
+    async fn run(&mut self, stop: CancellationToken) -> End {
         let mut input = vec![0; READ_BUFFER_BYTES];
         let mut output = Vec::new();
         let mut is_open = true;
@@ -199,7 +206,7 @@ impl Connection<'_> {
         loop {
             let wants_input = is_open && self.process_commands(&mut is_open).await;
             if !is_open && self.responses.is_empty() {
-                return false;
+                return End::ConnectionClosed;
             }
             let should_read = is_open && wants_input;
             let input_buffer = should_read.then_some(&mut input[..]);
@@ -212,18 +219,18 @@ impl Connection<'_> {
                 )
                 .await
             {
-                Wakeup::Stop => return true,
+                Wakeup::Stop => return End::MemberStops,
                 Wakeup::CommandTimedOut => {
                     tracing::info!(remote = %self.remote, "client sent no complete command in time, closing connection");
-                    return false;
+                    return End::ConnectionClosed;
                 }
                 Wakeup::Closed(reason) => {
                     log_close(self.remote, reason);
-                    return false;
+                    return End::ConnectionClosed;
                 }
                 Wakeup::Evicted => {
                     self.is_evicted = true;
-                    return false;
+                    return End::ConnectionClosed;
                 }
                 Wakeup::Read(Ok(0)) => {
                     self.closed_by = ClosedBy::Nsqd;
@@ -239,7 +246,7 @@ impl Connection<'_> {
                 Wakeup::Read(Err(error)) => {
                     tracing::debug!(remote = %self.remote, %error, "connection lost");
                     self.closed_by = ClosedBy::Nsqd;
-                    return false;
+                    return End::ConnectionClosed;
                 }
                 Wakeup::ResponsesReady => {
                     let written = async {
@@ -251,14 +258,14 @@ impl Connection<'_> {
                         written = written => written,
                         () = &mut evicted => {
                             self.is_evicted = true;
-                            return false;
+                            return End::ConnectionClosed;
                         }
                         // The block creates a timer only if the write has to wait.
-                        () = async { sleep(WRITE_TIMEOUT).await } => return false,
+                        () = async { sleep(WRITE_TIMEOUT).await } => return End::ConnectionClosed,
                     };
                     if written.is_err() {
                         self.closed_by = ClosedBy::Nsqd;
-                        return false;
+                        return End::ConnectionClosed;
                     }
                     output.clear();
                     self.creations.on_response(Instant::now());

@@ -18,7 +18,7 @@ use super::connector::NsqdConnector;
 use super::environment::Environment;
 use super::repair::pause_file::PauseFile;
 use super::repair::slow_pauses::PAUSE_TIMEOUT;
-use super::restarted::LoadedRegistry;
+use super::restarted::StartingRegistry;
 use super::scheduler::{PauseNote, Target};
 use crate::net::address::join_host_port;
 use crate::nsqd::client::stats::NsqdStats;
@@ -80,7 +80,7 @@ impl Visits {
     }
 }
 
-impl LoadedRegistry for NodeHandle {
+impl StartingRegistry for NodeHandle {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         NodeHandle::read(self, query)
     }

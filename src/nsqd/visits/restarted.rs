@@ -29,7 +29,7 @@ pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const NO_TOPIC: &str = "#";
 
 /// The registry of a starting member. [`Environment`] has it only once it is served.
-pub(crate) trait LoadedRegistry: Sync {
+pub(crate) trait StartingRegistry: Sync {
     /// Runs a short query.
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T;
 
@@ -45,7 +45,7 @@ impl<E: Environment> Visits<E> {
     /// so the checks can use the files of all `max_visits`.
     pub(crate) async fn unlist_restarted_nsqds(
         &self,
-        registry: &impl LoadedRegistry,
+        registry: &impl StartingRegistry,
         max_visits: usize,
     ) {
         let member = registry.member();
@@ -78,7 +78,7 @@ impl<E: Environment> Visits<E> {
     /// Returns whether the nsqd has restarted.
     async fn unlist_if_restarted(
         &self,
-        registry: &impl LoadedRegistry,
+        registry: &impl StartingRegistry,
         id: ProducerId,
     ) -> Result<bool, NsqdError> {
         let (environment, member) = (&self.environment, registry.member());

@@ -128,7 +128,7 @@ impl Lifecycle {
         has_pinged: impl FnOnce(SessionId) -> bool,
     ) -> bool {
         self.sessions.retain(|open| *open != session);
-        self.set_adopter_close(self.adopter_close);
+        self.drop_kept_claims_if_adopted_and_closed();
         // The nsqd has closed the connection only because this member has told it to.
         let is_withdrawn = self.adopter_close == Some(Close::Withdrawn);
         let closed_by = if is_withdrawn {
@@ -170,7 +170,11 @@ impl Lifecycle {
     /// Sets what the end of the last session is recorded as; `None` for its time.
     pub(in crate::nsqd::owner) fn set_adopter_close(&mut self, close: Option<Close>) {
         self.adopter_close = close;
-        if close.is_some() && self.sessions.is_empty() {
+        self.drop_kept_claims_if_adopted_and_closed();
+    }
+
+    fn drop_kept_claims_if_adopted_and_closed(&mut self) {
+        if self.adopter_close.is_some() && self.sessions.is_empty() {
             // No expiry would remove them, and the nsqd is not stranded until this member has detached it.
             self.kept_claims = KeptClaims::None;
         }

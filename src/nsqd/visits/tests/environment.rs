@@ -24,7 +24,7 @@ use crate::nsqd::client::stats::NsqdStats;
 use crate::nsqd::owner::{CommandReply, Owner, SessionId, Verdict};
 use crate::nsqd::visits::environment::Environment;
 use crate::nsqd::visits::repair::slow_pauses::PAUSE_TIMEOUT;
-use crate::nsqd::visits::restarted::LoadedRegistry;
+use crate::nsqd::visits::restarted::StartingRegistry;
 use crate::nsqd::visits::scheduler::{PauseNote, Target};
 
 /// With the latency, this stays just below the client's timeout.
@@ -39,7 +39,7 @@ pub(super) struct SimulatedEnvironment {
     pub(super) member: usize,
 }
 
-impl LoadedRegistry for SimulatedEnvironment {
+impl StartingRegistry for SimulatedEnvironment {
     fn read<T>(&self, query: impl FnOnce(&RegistrationDb) -> T) -> T {
         self.read_registry(query).unwrap()
     }
