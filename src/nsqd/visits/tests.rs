@@ -2,7 +2,7 @@
 //!
 //! `cluster` runs the real owners and registries with the `driver`, `nsqd` the nsqds, and `environment` connects the visits to
 //! both. `world` drives them all. `scripts` and `adoption_scripts` have single situations, and the other files check
-//! properties of seeded histories.
+//! properties of seeded histories, whose nsqds come from `population`.
 
 mod adoption_scripts;
 mod adoptions;
@@ -16,6 +16,7 @@ mod installations;
 mod member_deletions;
 mod nsqd;
 mod pauses;
+mod population;
 mod processes;
 mod restarted;
 mod scripts;

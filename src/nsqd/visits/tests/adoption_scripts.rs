@@ -5,17 +5,23 @@ use std::time::Duration;
 use raftlookupd_test_kit::nsqd::Topic;
 
 use super::adoptions::{
-    LONG_OUTAGE, add_nsqd, addresses_of, all_members, count_requests, has_member, reports,
-    start_world,
+    LONG_OUTAGE, addresses_of, count_requests, has_member, reports, start_world,
 };
 use super::cluster::{MEMBERS, member_at, v1_address};
-use super::nsqd::{Fault, producer_id};
+use super::nsqd::{Fault, LOCAL_V1_ADDRESS, producer_id};
 use super::world::World;
 
 const NSQD: usize = 0;
 
 /// When the first member returns, in seconds after its death.
 const OUTAGE_SECS: u64 = 400;
+
+/// Starts an nsqd with one topic, and with these lookupds.
+fn add_nsqd(world: &World, lookupds: &[String]) {
+    let nsqd = world.add_nsqd(Fault::None);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
+    world.start_nsqd(nsqd, lookupds);
+}
 
 /// Starts a cluster with an nsqd that knows only the first member.
 async fn connect_nsqd() -> World {
@@ -281,7 +287,10 @@ async fn an_nsqd_that_connects_only_as_the_address_is_withdrawn_stays_listed_and
 
 #[tokio::test(start_paused = true)]
 async fn survivors_that_have_not_met_the_member_offer_only_their_announced_addresses() {
-    for (unreachable, is_adopted) in [(vec![], true), (all_members(), false)] {
+    for (unreachable, is_adopted) in [
+        (vec![], true),
+        (Vec::from_iter((0..MEMBERS).map(v1_address)), false),
+    ] {
         let world = strand_nsqd().await;
         world.state().nsqds[NSQD].unreachable.extend(unreachable);
         for member in 1..MEMBERS {
@@ -430,8 +439,7 @@ async fn an_nsqd_that_reaches_its_only_member_over_loopback_is_adopted_at_that_m
     let world = start_world(0);
     add_nsqd(&world, &[]);
     world.state().nsqds[NSQD].beside = Some(0);
-    let own = world.state().nsqds[NSQD].address_of(0);
-    world.start_nsqd(NSQD, &[own]);
+    world.start_nsqd(NSQD, &[LOCAL_V1_ADDRESS.into()]);
     world.run_for(5_000).await;
     world.restart_member(0, LONG_OUTAGE).await;
     world.run_for(55_000).await;

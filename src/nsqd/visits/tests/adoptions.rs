@@ -12,13 +12,13 @@
 use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{Stranded, StrandedScan};
-use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 use tokio::time::Instant;
 
 use super::cluster::{MEMBERS, member_ip, v1_address};
 use super::histories::for_each_seed;
-use super::nsqd::{Fault, producer_id};
+use super::nsqd::{Fault, LOCAL_V1_ADDRESS, producer_id};
+use super::population::ALL_MEMBERS;
 use super::world::{State, World};
 
 /// The time within which an nsqd must have a member, from the last event that concerns it.
@@ -42,16 +42,27 @@ pub(super) fn start_world(seed: u64) -> World {
     World::start(seed, "orders/billing orders/audit")
 }
 
-/// Starts an nsqd with these lookupds.
-pub(super) fn add_nsqd(world: &World, lookupds: &[String]) -> usize {
-    let nsqd = world.add_nsqd(Fault::None);
-    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
-    world.start_nsqd(nsqd, lookupds);
-    nsqd
-}
-
-pub(super) fn all_members() -> Vec<String> {
-    (0..MEMBERS).map(v1_address).collect()
+/// Starts an ordinary nsqd with these members, each of which it names in one of the usual ways. Also returns its list.
+pub(super) fn start_ordinary_nsqd(
+    world: &World,
+    members: &[usize],
+    random: &mut Random,
+) -> (usize, Vec<String>) {
+    let index = world.add_ordinary_nsqd(members, random);
+    let mut state = world.state();
+    let nsqd = &mut state.nsqds[index];
+    nsqd.create_topic("orders", &["billing", "audit"]);
+    let address = |member: &usize| {
+        if nsqd.beside == Some(*member) {
+            LOCAL_V1_ADDRESS.into()
+        } else {
+            addresses_of(*member)[random.index(2)].clone()
+        }
+    };
+    let lookupds = Vec::from_iter(members.iter().map(address));
+    drop(state);
+    world.start_nsqd(index, &lookupds);
+    (index, lookupds)
 }
 
 /// A member's name, and its IP address.
@@ -102,8 +113,7 @@ struct Watched {
 
 impl Watched {
     fn start(world: &World, member: usize, random: &mut Random) -> Watched {
-        let lookupds = vec![addresses_of(member)[random.index(2)].clone()];
-        let index = add_nsqd(world, &lookupds);
+        let (index, lookupds) = start_ordinary_nsqd(world, &[member], random);
         // It cannot resolve the name of a second member, and a firewall may keep it from the third.
         let unreachable = &mut world.state().nsqds[index].unreachable;
         unreachable.insert(v1_address((member + 1) % MEMBERS));
@@ -193,11 +203,16 @@ impl Watched {
                 let nsqd = &mut state.nsqds[index];
                 (nsqd.list_delay, nsqd.fault) = (Duration::ZERO, Fault::None);
                 nsqd.version += u32::from(action == "is upgraded");
-                nsqd.moves += u8::from(action == "moves");
-                self.has_moved |= action == "moves";
+                if action == "moves" {
+                    nsqd.moves += 1;
+                    self.has_moved = true;
+                    if nsqd.beside.take().is_some() {
+                        self.lookupds = vec![v1_address(self.member)];
+                    }
+                }
                 self.must_miss_nothing = action == "restarts empty" && !is_listed;
                 if action == "restarts empty" {
-                    nsqd.topics.insert("orders".into(), Topic::default());
+                    nsqd.lose_disk();
                 }
                 drop(state);
                 world.start_nsqd(index, &self.lookupds);
@@ -273,6 +288,7 @@ struct History {
     watched: Vec<Watched>,
     /// An nsqd with all members, which stops and starts.
     connected: usize,
+    all_members: Vec<String>,
 }
 
 impl History {
@@ -331,7 +347,7 @@ impl History {
                 && state.nsqds[self.connected].sessions[member].is_some()
         });
         if is_stopped {
-            self.world.start_nsqd(self.connected, &all_members());
+            self.world.start_nsqd(self.connected, &self.all_members);
         } else if is_seen {
             self.world.stop_nsqd(self.connected);
         }
@@ -371,8 +387,9 @@ fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
         let (world, mut random) = (start_world(seed), Random::new(seed, 1));
         world.state().cluster.commit_delay = Duration::from_millis(random.pick(&[0, 30, 400]));
         let watched = [0, 1, 2, 0, 1, 2].map(|member| Watched::start(&world, member, &mut random));
-        let connected = add_nsqd(&world, &all_members());
-        let balanced = add_nsqd(&world, &["balancer:4160".into()]);
+        let (connected, all_members) = start_ordinary_nsqd(&world, &ALL_MEMBERS, &mut random);
+        let balanced = world.add_ordinary_nsqd(&[0], &mut random);
+        world.start_nsqd(balanced, &["balancer:4160".into()]);
         world.connect_to(balanced, 0);
         world.run_for(5_000).await;
         world.state().invariant = check_quiet_nsqds_are_listed;
@@ -381,6 +398,7 @@ fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
             random,
             watched: watched.into(),
             connected,
+            all_members,
         };
         for _ in 0..2 {
             history.run_outage().await;
@@ -402,7 +420,7 @@ fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
 fn a_rolling_restart_asks_no_nsqd_for_its_list() {
     for_each_seed(async |seed| {
         let (world, mut random) = (start_world(seed), Random::new(seed, 1));
-        (0..MEMBERS).for_each(|member| _ = add_nsqd(&world, &[v1_address(member)]));
+        (0..MEMBERS).for_each(|member| _ = start_ordinary_nsqd(&world, &[member], &mut random));
         world.run_for(5_000).await;
         for member in 0..MEMBERS {
             let downtime = random.between(0, 40_000);

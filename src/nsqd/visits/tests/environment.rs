@@ -295,6 +295,11 @@ impl SimulatedClient {
             }
             nsqd => serve(nsqd),
         };
+        {
+            let nsqd = &mut world.state().nsqds[self.nsqd];
+            nsqd.has_failed |= response.is_err();
+            nsqd.recreate_topic_after(&request);
+        }
         world.wake();
         let is_lost = matches!(response, Err(NsqdError::ResponseLost { .. }));
         let is_slow = world.state().nsqds[self.nsqd].fault == Fault::IsSlow;

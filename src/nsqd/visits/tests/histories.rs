@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlookupd_raft::storage::event::Event;
-use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 use raftlookupd_test_kit::seeds;
 
 use super::cluster::{MEMBERS, Node};
 use super::nsqd::{Fault, producer_id};
+use super::population::{ALL_MEMBERS, ORDINARY_TOPICS};
 use super::world::{FIRST_CHANNEL, State, World};
 
 const DEFAULT_SEED_COUNT: u64 = 20;
@@ -86,7 +86,7 @@ async fn run_history(seed: u64) {
         interrupted: BTreeSet::new(),
         complete: BTreeSet::new(),
     };
-    start_working_nsqds(&history.world).await;
+    start_working_nsqds(&history.world, &mut history.random).await;
     let commit_delay = history.random.pick(&[0, 0, 30, 400, 900]);
     history.world.state().cluster.commit_delay = Duration::from_millis(commit_delay);
     history.start_nsqd();
@@ -99,6 +99,7 @@ async fn run_history(seed: u64) {
             .run_for(history.random.between(0, max_millis))
             .await;
     }
+    history.world.end_recreations();
     history.recover(false);
     history.world.run_for(20_000).await;
     history.check_all_are_listed();
@@ -109,9 +110,9 @@ async fn run_history(seed: u64) {
     history.world.end();
 }
 
-async fn start_working_nsqds(world: &World) {
-    for _ in 0..WORKING_NSQDS {
-        let nsqd = world.add_nsqd(Fault::None);
+async fn start_working_nsqds(world: &World, random: &mut Random) {
+    for nsqd in 0..WORKING_NSQDS {
+        world.add_ordinary_nsqd(members_of(nsqd), random);
         world.state().nsqds[nsqd].create_topic(WORKING_TOPIC, &[EPHEMERAL_CHANNEL]);
         if nsqd != BALANCED_NSQD {
             world.state().nsqds[nsqd].create_topic(WAITING_TOPIC, &[]);
@@ -161,9 +162,18 @@ fn check_working_nsqds(state: &State) {
     }
 }
 
+fn members_of(nsqd: usize) -> &'static [usize] {
+    if nsqd == LONE_NSQD {
+        &[0]
+    } else {
+        &ALL_MEMBERS
+    }
+}
+
 fn reconnect(world: &World, nsqd: usize) {
-    let members = if nsqd == LONE_NSQD { 1 } else { MEMBERS };
-    (0..members).for_each(|member| world.reconnect_to(nsqd, member));
+    for member in members_of(nsqd) {
+        world.reconnect_to(nsqd, *member);
+    }
 }
 
 impl History {
@@ -265,10 +275,7 @@ impl History {
         let mut state = world.state();
         state.nsqds[nsqd].restart();
         if self.random.percent_chance(50) {
-            for topic in state.nsqds[nsqd].topics.values_mut() {
-                *topic = Topic::default();
-            }
-            state.nsqds[nsqd].paused_by_operator.clear();
+            state.nsqds[nsqd].lose_disk();
             self.complete.retain(|(other, _)| *other != nsqd);
             // An old listing sends consumers to the nsqd before any repair.
             self.faulty
@@ -287,7 +294,8 @@ impl History {
         if self.has_crashes && fault == Fault::DelaysPauses {
             fault = Fault::Hangs;
         }
-        let nsqd = self.world.add_nsqd(fault);
+        let nsqd = self.world.add_ordinary_nsqd(&ALL_MEMBERS, &mut self.random);
+        self.world.state().nsqds[nsqd].fault = fault;
         self.faulty.extend((fault != Fault::None).then_some(nsqd));
         for topic in &TOPICS[self.random.index(TOPICS.len())..] {
             let is_paused = self.random.percent_chance(10);
@@ -363,6 +371,7 @@ impl History {
                     );
                 }
                 if !self.faulty.contains(&index)
+                    && !ORDINARY_TOPICS.contains(&&**name)
                     && !self.interrupted.contains(&(index, name.clone()))
                 {
                     assert!(

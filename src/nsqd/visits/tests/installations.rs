@@ -7,10 +7,9 @@
 
 use std::time::Duration;
 
-use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 
-use super::adoptions::{add_nsqd, addresses_of, has_member, names, reports, start_world};
+use super::adoptions::{has_member, names, reports, start_ordinary_nsqd, start_world};
 use super::cluster::MEMBERS;
 use super::histories::for_each_seed;
 use super::nsqd::Fault;
@@ -40,13 +39,8 @@ struct Site {
 
 impl Site {
     fn start(world: &World, member: usize, random: &mut Random) -> Site {
-        let nsqd = add_nsqd(world, &[]);
-        let mut lookupd = addresses_of(member)[random.index(2)].clone();
-        if random.percent_chance(30) {
-            world.state().nsqds[nsqd].beside = Some(member);
-            lookupd = world.state().nsqds[nsqd].address_of(member);
-        }
-        world.start_nsqd(nsqd, std::slice::from_ref(&lookupd));
+        let (nsqd, mut lookupds) = start_ordinary_nsqd(world, &[member], random);
+        let lookupd = lookupds.remove(0);
         Site {
             nsqd,
             member,
@@ -68,9 +62,7 @@ impl Site {
         let nsqd = &mut state.nsqds[self.nsqd];
         (nsqd.is_foreign, nsqd.fault) = (true, Fault::None);
         nsqd.version += u32::from(random.percent_chance(30));
-        nsqd.topics
-            .values_mut()
-            .for_each(|topic| *topic = Topic::default());
+        nsqd.lose_disk();
         let lookupd = match change {
             Change::Takeover => {
                 nsqd.renames += 1;

@@ -37,7 +37,7 @@ enum Cause {
     DeletionAndPin,
     /// The same with a declaration of the channel.
     DeletionAndDeclaration,
-    /// The nsqd is drained, and the other channel has a backlog.
+    /// Its topic is drained, and the other channel has a backlog. The nsqd's other topics still get messages.
     Drain,
     SlowExit,
     Recreation,
@@ -141,11 +141,16 @@ fn a_channel_goes_if_and_only_if_it_was_deleted_for_good() {
 
 /// Starts an nsqd with the three channels, which is connected to the first member, and perhaps to others.
 async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
-    world.state().has_publishers = cause != Cause::QuietDeletion;
-    let nsqd = world.add_nsqd(Fault::None);
+    let members = Vec::from_iter(0..=random.index(MEMBERS));
+    let nsqd = world.add_ordinary_nsqd(&members, random);
+    if cause == Cause::QuietDeletion {
+        world.state().nsqds[nsqd].idle_topics.insert(cause.topic());
+    }
     world.state().nsqds[nsqd]
         .create_topic(&cause.topic(), &[CHANNEL, OTHER_CHANNEL, EMPTY_CHANNEL]);
-    (0..=random.index(MEMBERS)).for_each(|member| world.connect_to(nsqd, member));
+    members
+        .into_iter()
+        .for_each(|member| world.connect_to(nsqd, member));
     world.run_for(random.between(1_000, 16_000)).await;
     nsqd
 }
@@ -153,7 +158,9 @@ async fn start_nsqd(world: &World, cause: Cause, random: &mut Random) -> usize {
 /// `round` counts the earlier histories with this cause, so that few seeds cover each kind of backlog.
 fn unregister_channel(world: &World, nsqd: usize, cause: Cause, round: usize) {
     let (nsqd, topic) = (&mut world.state().nsqds[nsqd], cause.topic());
-    nsqd.is_draining = cause == Cause::Drain;
+    if cause == Cause::Drain {
+        nsqd.idle_topics.insert(topic.clone());
+    }
     let channels = &mut nsqd.topics.get_mut(&topic).unwrap().channels;
     channels.get_mut(EMPTY_CHANNEL).unwrap().depth = 0;
     // Consumers may have taken the other channel's backlog, without having finished it.

@@ -9,11 +9,13 @@ use raftlookupd_raft::storage::registry::values::{PeerInfo, ProducerId};
 use raftlookupd_test_kit::nsqd::Topic;
 use tokio::time::Instant;
 
-use super::cluster::{MEMBERS, member_at, member_ip, v1_address};
+use super::cluster::{MEMBERS, member_at, member_ip};
+use super::population::Recreations;
 use crate::nsqd::client::NsqdError;
 use crate::nsqd::owner::SessionId;
 
-const LOCAL_V1_ADDRESS: &str = "127.0.0.1:4160";
+/// How it names the member beside which it runs.
+pub(super) const LOCAL_V1_ADDRESS: &str = "127.0.0.1:4160";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -44,8 +46,12 @@ pub(super) struct Nsqd {
     pub(super) fault: Fault,
     /// The requests of members, such as `pause orders`.
     pub(super) requests: Vec<String>,
-    /// Whether it accepts no more messages.
-    pub(super) is_draining: bool,
+    /// The topics that get no messages.
+    pub(super) idle_topics: BTreeSet<String>,
+    /// `None` unless it is an ordinary nsqd.
+    pub(super) recreations: Option<Recreations>,
+    /// Whether any request of a member has failed.
+    pub(super) has_failed: bool,
     /// Whether it has closed its HTTP port. It goes on sending PINGs.
     pub(super) is_exiting: bool,
     pub(super) is_stopped: bool,
@@ -117,15 +123,6 @@ impl Nsqd {
             "127.0.0.1:1".into()
         } else {
             format!("{}:1", self.ip())
-        }
-    }
-
-    /// The address by which its configuration names a member.
-    pub(super) fn address_of(&self, member: usize) -> String {
-        if self.beside == Some(member) {
-            LOCAL_V1_ADDRESS.into()
-        } else {
-            v1_address(member)
         }
     }
 
@@ -204,6 +201,14 @@ impl Nsqd {
     pub(super) fn delete_slowly(&mut self, topic: &str, channel: &str, duration: Duration) {
         self.delete(topic, Some(channel));
         self.slow_deletion = Some((topic.into(), channel.into(), Instant::now() + duration));
+    }
+
+    /// Loses its disk, and gets a message for each of its topics before it has greeted any member.
+    pub(super) fn lose_disk(&mut self) {
+        self.topics
+            .values_mut()
+            .for_each(|topic| *topic = Topic::default());
+        self.paused_by_operator.clear();
     }
 
     pub(super) fn channels(&self, topic: &str) -> Vec<&str> {

@@ -9,6 +9,7 @@ use raftlookupd_test_kit::random::Random;
 use super::cluster::MEMBERS;
 use super::histories::for_each_seed;
 use super::nsqd::Fault;
+use super::population::ALL_MEMBERS;
 use super::world::World;
 
 const TOPICS: [&str; 4] = ["invoices", "logs", "mails", "orders"];
@@ -20,11 +21,12 @@ const TAKEOVER_TIMEOUT_MS: u64 = 15_000;
 fn start(seed: u64) -> (World, usize, Random) {
     let names = TOPICS.map(|topic| format!("{topic}/billing {topic}/shipping"));
     let world = World::start(seed, &names.join(" "));
-    let nsqd = world.add_nsqd(Fault::None);
+    let mut random = Random::new(seed, 1);
+    let nsqd = world.add_ordinary_nsqd(&ALL_MEMBERS, &mut random);
     for topic in TOPICS {
         world.state().nsqds[nsqd].create_topic(topic, &[]);
     }
-    (world, nsqd, Random::new(seed, 1))
+    (world, nsqd, random)
 }
 
 #[test]
@@ -39,7 +41,8 @@ fn the_survivors_finish_a_repair_and_the_returning_member_ends_no_later_pause() 
             .restart_member(victim, Duration::from_millis(downtime))
             .await;
         world.run_for(TAKEOVER_TIMEOUT_MS).await;
-        for (name, topic) in &world.state().nsqds[nsqd].topics {
+        for name in TOPICS {
+            let topic = &world.state().nsqds[nsqd].topics[name];
             let has_all = |channel| !topic.has_missed_messages(channel);
             // The victim's pause can arrive just after another member's whole repair. It then looks like an operator's.
             let is_late_pause = topic.channels.values().any(|channel| channel.depth > 0);
@@ -53,6 +56,7 @@ fn the_survivors_finish_a_repair_and_the_returning_member_ends_no_later_pause() 
             world.state().nsqds[nsqd].pause_by_operator(topic);
         }
         world.run_for(downtime).await;
+        world.end_recreations();
         world.reconnect_to(nsqd, victim);
         world.run_for(TAKEOVER_TIMEOUT_MS).await;
         assert!(world.state().disks[victim].notes.is_empty());
@@ -98,7 +102,8 @@ fn an_operators_pause_stays_unless_a_member_fails_during_its_topics_repair() {
         }
         world.state().nsqds[nsqd].requests.clear();
         world.run_for(TAKEOVER_TIMEOUT_MS).await;
-        let requests = std::mem::take(&mut world.state().nsqds[nsqd].requests);
+        let mut requests = std::mem::take(&mut world.state().nsqds[nsqd].requests);
+        requests.retain(|request| TOPICS.iter().any(|topic| request.contains(topic)));
         assert!(
             fails_after == Some(0) || requests.is_empty(),
             "{requests:?}"

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use raftlookupd_test_kit::nsqd::Topic;
 use raftlookupd_test_kit::random::Random;
 
 use super::cluster::MEMBERS;
 use super::histories::for_each_seed;
-use super::nsqd::{Fault, producer_id};
+use super::nsqd::producer_id;
+use super::population::ALL_MEMBERS;
 use super::world::World;
 use crate::nsqd::owner::ReceiptScope;
 
@@ -23,7 +23,7 @@ fn start(seed: u64) -> (World, Random) {
 }
 
 async fn start_complete_nsqd(world: &World, random: &mut Random) -> usize {
-    let nsqd = world.add_nsqd(Fault::None);
+    let nsqd = world.add_ordinary_nsqd(&ALL_MEMBERS, random);
     world.state().nsqds[nsqd].create_topic("orders", &["billing", "shipping"]);
     world.connect(nsqd);
     world.run_for(random.between(1_000, 30_000)).await;
@@ -38,7 +38,7 @@ fn a_member_that_loads_late_lists_an_unrepaired_nsqd_only_locally() {
         world
             .restart_member(late, Duration::from_millis(load_time))
             .await;
-        let nsqd = world.add_nsqd(Fault::None);
+        let nsqd = world.add_ordinary_nsqd(&[late], &mut random);
         world.state().nsqds[nsqd].create_topic("orders", &[]);
         world.connect_to(nsqd, late);
         world.state().invariant = |state| {
@@ -110,9 +110,7 @@ fn a_diskless_nsqd_is_repaired_if_all_containers_are_replaced_at_once() {
                 .await;
         }
         world.state().nsqds[nsqd].restart();
-        world.state().nsqds[nsqd]
-            .topics
-            .insert("orders".into(), Topic::default());
+        world.state().nsqds[nsqd].lose_disk();
         for member in 0..MEMBERS {
             world.run_for(random.pick(&[0, 100, 1_000])).await;
             world.connect_to(nsqd, member);

@@ -66,9 +66,9 @@ impl Fate {
 
 /// Returns the nsqd's members.
 fn start_nsqd(world: &World, random: &mut Random) -> Vec<usize> {
-    let nsqd = world.add_nsqd(Fault::None);
-    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
     let members = Vec::from_iter(random.index(MEMBERS)..MEMBERS);
+    let nsqd = world.add_ordinary_nsqd(&members, random);
+    world.state().nsqds[nsqd].create_topic("orders", &["billing", "audit"]);
     members
         .iter()
         .for_each(|member| world.connect_to(nsqd, *member));
@@ -84,6 +84,9 @@ fn only_the_nsqds_that_have_restarted_are_unlisted_and_in_time() {
         );
         let members = FATES.map(|_| start_nsqd(&world, &mut random));
         world.run_for(random.between(1_000, 5_000)).await;
+        // The check's requests must be the only ones.
+        world.end_recreations();
+        world.run_for(1_000).await;
         world.state().has_consumers = false;
         for member in 0..MEMBERS {
             world.restart_member(member, Duration::from_secs(2)).await;

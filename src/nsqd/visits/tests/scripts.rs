@@ -428,6 +428,27 @@ async fn an_interrupted_repair_continues_only_once_its_nsqd_is_connected_again()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_topic_that_is_created_again_during_its_unpause_gets_a_repair_of_its_own() {
+    let world = World::start(0, REGISTRY);
+    let nsqd = start_bare_nsqd(&world, Fault::None);
+    let is_unpaused = || {
+        let topic = &world.state().nsqds[nsqd].topics["orders"];
+        topic.channels.len() == 2 && !topic.paused
+    };
+    for _ in 0..1_000 {
+        if is_unpaused() {
+            break;
+        }
+        world.run_for(1).await;
+    }
+    assert_eq!(world.visits(0).scheduler.lock().counts(0).visits, 1);
+    world.state().nsqds[nsqd].delete("orders", None);
+    world.state().nsqds[nsqd].create_topic("orders", &[]);
+    world.run_for(1_000).await;
+    assert_no_message_is_missed(&world, nsqd);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_whose_nsqd_refuses_its_channels_is_unpaused() {
     let world = World::start(0, REGISTRY);
     let nsqd = start_bare_nsqd(&world, Fault::RefusesCreations);

@@ -15,6 +15,7 @@ use super::cluster::{Cluster, MEMBERS};
 use super::driver::member::register;
 use super::environment::SimulatedEnvironment;
 use super::nsqd::{Command, Fault, Nsqd, producer_id};
+use super::population::check_recreated_topics;
 use crate::config::NsqdAck;
 use crate::metrics::Metrics;
 use crate::nsqd::owner::ClosedBy;
@@ -138,6 +139,9 @@ impl World {
         state.cluster.replicate();
         for nsqd in &mut state.nsqds {
             nsqd.sessions[member] = None;
+            if let Some(recreations) = &mut nsqd.recreations {
+                recreations.forget_session(member);
+            }
             nsqd.added_lookupds.retain(|_, adder| *adder != member);
         }
     }
@@ -360,6 +364,7 @@ impl State {
             self.tick();
         }
         self.publish_and_consume();
+        check_recreated_topics(self);
         (self.invariant)(self);
     }
 
@@ -375,6 +380,7 @@ impl State {
             nsqd.next_ping_at = now + PING_INTERVAL;
             nsqd.commands.push_back(Command::Ping);
         }
+        self.nsqds.iter_mut().for_each(Nsqd::recreate_topic_if_due);
         for (visits, task) in self.processes.iter().flatten() {
             assert!(!task.is_finished(), "a member has broken a rule");
             assert!(visits.scheduler.lock().counts(0).visits <= MAX_VISITS);
@@ -392,7 +398,7 @@ impl State {
                         .or_insert(now..now)
                         .end = now;
                 }
-                topic.publish((self.has_publishers && !nsqd.is_draining).into());
+                topic.publish((self.has_publishers && !nsqd.idle_topics.contains(name)).into());
                 if self.has_consumers
                     && !topic.channels.contains_key(FIRST_CHANNEL)
                     && self
