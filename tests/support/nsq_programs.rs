@@ -125,6 +125,12 @@ impl NsqProcess {
         response.json()["topics"][0].clone()
     }
 
+    /// An nsqd's present list of lookupds.
+    pub fn lookupds(&self) -> Vec<String> {
+        let response = http::request(self.http_port, "GET", "/config/nsqlookupd_tcp_addresses");
+        serde_json::from_str(&response.unwrap().body).unwrap()
+    }
+
     pub fn create_channel(&self, topic: &str, channel: &str) {
         self.post(&format!("/topic/create?topic={topic}"));
         self.post(&format!("/channel/create?topic={topic}&channel={channel}"));

@@ -222,3 +222,6 @@ impl Environment for LiveEnvironment {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,11 +10,6 @@ use crate::support::nsqd::nsqd_http_address;
 use crate::support::remedies::follow_advice;
 use crate::support::{assert_contains, free_port, http, wait_until};
 
-fn configured_lookupds(nsqd: &NsqProcess) -> Vec<String> {
-    let response = http::request(nsqd.http_port, "GET", "/config/nsqlookupd_tcp_addresses");
-    serde_json::from_str(&response.unwrap().body).unwrap()
-}
-
 #[test]
 fn running_nsqds_get_the_members_that_they_lack() {
     let Some(program) = find_program("nsqd") else {
@@ -36,15 +31,15 @@ fn running_nsqds_get_the_members_that_they_lack() {
         let listed = run_nsqds(&[]);
         listed.contains(&name) && listed.trim_end().ends_with("  a")
     });
-    let before = configured_lookupds(&nsqd);
+    let before = nsqd.lookupds();
     let planned = run_nsqds(&["update", "--replace"]);
     for change in [" + b (", " + c (", &format!(" - 127.0.0.1:{gone}")] {
         assert_contains(&planned, change);
     }
-    assert_eq!(configured_lookupds(&nsqd), before);
+    assert_eq!(nsqd.lookupds(), before);
 
     run_nsqds(&["update", "--replace", "--yes"]);
-    let list = configured_lookupds(&nsqd);
+    let list = nsqd.lookupds();
     for (address, port) in list.iter().zip(cluster.tcp_ports()) {
         assert!(address.ends_with(&port.to_string()), "{list:?}");
     }
@@ -53,7 +48,7 @@ fn running_nsqds_get_the_members_that_they_lack() {
     assert_eq!(run_nsqds(&["update", "--yes"]), "");
 
     run_nsqds(&["update", "--members=2", "--yes"]);
-    assert_eq!(configured_lookupds(&nsqd).len(), 2);
+    assert_eq!(nsqd.lookupds().len(), 2);
     run_cli(&ports, &["nsqds", "update", "nsqd9:4150"]).expect_code(5);
 }
 
@@ -119,7 +114,7 @@ fn the_checks_of_dropped_addresses_overlap() {
     assert!(started.elapsed() < Duration::from_secs(35));
     assert_eq!(output.stderr.matches("updated ").count(), nsqds.len());
     for nsqd in &nsqds {
-        assert_eq!(configured_lookupds(nsqd).len(), 1);
+        assert_eq!(nsqd.lookupds().len(), 1);
     }
 }
 
@@ -159,7 +154,7 @@ fn an_entry_that_responds_or_has_an_uncertain_target_is_kept_and_named() {
     assert_contains(&stderr, &format!("keeps {}: no member", kept[1]));
     assert_eq!(stderr.matches(" keeps ").count(), 2, "{stderr}");
     assert!(!stderr.contains(&format!("--drop={}", kept[1])), "{stderr}");
-    assert_eq!(configured_lookupds(&nsqd), kept);
+    assert_eq!(nsqd.lookupds(), kept);
     assert!(is_listed(old));
 }
 
@@ -225,7 +220,7 @@ fn an_nsqd_whose_only_member_is_down_is_named_and_brought_back() {
     }
 
     run_cli(&ports, &["nsqds", "update", "--yes"]).expect_stderr(0, "skipping 0.0.0.0");
-    assert_eq!(configured_lookupds(&nsqd).len(), 3);
+    assert_eq!(nsqd.lookupds().len(), 3);
     let stderr = run_cli(&ports, &["cluster", "remove", "c"])
         .expect_code(0)
         .stderr;

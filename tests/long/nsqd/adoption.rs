@@ -5,9 +5,95 @@ use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{assert_contains, wait_until};
+use crate::support::{assert_contains, free_port, wait_until};
 
 const STRANDED: &str = r#"nsqlookup_stranded_nsqds{member="c"}"#;
+
+/// Waits until the first two members know this many nsqds, and have met the third member.
+fn wait_until_others_know(cluster: &Cluster, nsqds: usize) {
+    wait_until(
+        "the others know the nsqds, and have met their member",
+        || {
+            cluster.members[..2].iter().all(|member| {
+                let status = member.get_with_retry("/cluster/status").json();
+                status["producers"] == nsqds && status["members"][2]["last_contact_ms"].is_u64()
+            })
+        },
+    );
+}
+
+/// Each wait lasts a minute at most, and the adoptions begin 48 seconds after the third member's death.
+fn wait_until_adoptions_are_near(member: &Member) {
+    wait_until("the member has been away for a while", || {
+        member.get_with_retry("/cluster/status").json()["members"][2]["last_contact_ms"].as_u64()
+            > Some(40_000)
+    });
+}
+
+#[test]
+fn an_adopted_nsqd_stays_named_through_restarts_and_ends_with_its_own_list() {
+    let Some(program) = find_program("nsqd") else {
+        return;
+    };
+    let (mut cluster, dir) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
+    let own = format!("127.0.0.1:{}", cluster.members[2].tcp_port);
+    let ports = (free_port(), free_port());
+    let flags = [
+        format!("--data-path={}", dir.path().display()),
+        format!("--lookupd-tcp-address={own}"),
+    ];
+    let start = || NsqProcess::start_at(&program, ports, flags.clone());
+    // Returns the adopter.
+    let wait_for_adoption = |cluster: &Cluster, nsqd: &NsqProcess| {
+        let adopter =
+            || (0..2).find(|index| cluster.members[*index].metric("nsqlookup_nsqd_sessions") == 1);
+        wait_until("the nsqd is adopted", || {
+            // Each change makes the nsqd dial, which it otherwise does only every 15 seconds.
+            nsqd.post("/topic/create?topic=dial%23ephemeral");
+            nsqd.post("/topic/delete?topic=dial%23ephemeral");
+            adopter().is_some() && cluster.members[0].metric(STRANDED) == 0
+        });
+        cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
+        adopter().unwrap()
+    };
+    let stop = |cluster: &Cluster, nsqd: NsqProcess| {
+        drop(nsqd);
+        cluster.members[0].wait_until_lists("orders", &[]);
+        wait_until("the stopped nsqd is named", || {
+            cluster.members[0].metric(STRANDED) == 1
+        });
+    };
+
+    let nsqd = start();
+    nsqd.create_channel("orders", "billing");
+    wait_until_others_know(&cluster, 1);
+    cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
+    cluster.members[2].kill();
+    wait_until_adoptions_are_near(&cluster.members[0]);
+    wait_for_adoption(&cluster, &nsqd);
+    // The adopter knows that it has changed the list.
+    stop(&cluster, nsqd);
+
+    let nsqd = start();
+    let adopter = wait_for_adoption(&cluster, &nsqd);
+    // Its next process learns of the adoption only from the registry.
+    cluster.members[adopter].kill();
+    cluster.members[adopter].start_and_wait();
+    wait_for_adoption(&cluster, &nsqd);
+    stop(&cluster, nsqd);
+
+    let nsqd = start();
+    wait_for_adoption(&cluster, &nsqd);
+    assert_eq!(nsqd.lookupds().len(), 2);
+    cluster.members[2].start_and_wait();
+    wait_until("the adopter withdraws", || {
+        let lookup = cluster.members[0]
+            .get_with_retry("/lookup?topic=orders")
+            .json();
+        assert_eq!(lookup["producers"].as_array().unwrap().len(), 1);
+        nsqd.lookupds() == [own.as_str()]
+    });
+}
 
 #[test]
 fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
@@ -28,24 +114,12 @@ fn the_nsqds_of_a_dead_member_are_adopted_and_named_also_if_they_require_tls() {
     let tls = NsqProcess::tls_nsqd(&program, tls_dir.path(), port, &authority.file, &files);
     // Nothing responds at its HTTP port.
     let _unreachable = cluster.members[2].register_nsqd("h1", "mails", "");
-    wait_until(
-        "the others know the nsqds, and have met their member",
-        || {
-            cluster.members[..2].iter().all(|member| {
-                let status = member.get_with_retry("/cluster/status").json();
-                status["producers"] == 3 && status["members"][2]["last_contact_ms"].is_u64()
-            })
-        },
-    );
+    wait_until_others_know(&cluster, 3);
     cluster.members[2].kill();
     plain.create_channel("invoices", "billing");
 
     let member = &cluster.members[0];
-    // Each wait lasts a minute at most, and the adoptions begin after 48 seconds.
-    wait_until("the member has been away for a while", || {
-        member.get_with_retry("/cluster/status").json()["members"][2]["last_contact_ms"].as_u64()
-            > Some(40_000)
-    });
+    wait_until_adoptions_are_near(member);
     assert_eq!(member.metric(STRANDED), 3);
     wait_until("both are adopted", || {
         member.metric("nsqlookup_adopted_nsqds") == 2
