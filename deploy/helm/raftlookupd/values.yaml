@@ -39,7 +39,7 @@ nsqlookupd:
   # channels of a starting nsqd can miss messages. See docs/repairs.md.
   repairChannels: true
   # The networks of the nsqds' broadcast addresses, such as [10.244.0.0/16]. The members need them to adopt or check a
-  # restarted pod, and for all repairs behind a service mesh or a proxy.
+  # restarted pod of a StatefulSet, and for all repairs behind a service mesh or a proxy.
   repairAllow: []
 
   # Flags, such as --log-level=debug or --inactive-producer-timeout=1m.
