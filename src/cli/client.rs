@@ -28,7 +28,7 @@ pub(super) mod transport;
 pub(super) mod views;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -64,6 +64,9 @@ const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the check of an endpoint stays valid. A command can send thousands of requests.
 const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
 
+/// How long an endpoint that has failed is left out of the lists that a command reads again and again from all endpoints.
+const FAILED_ENDPOINT_BACKOFF: Duration = Duration::from_secs(5);
+
 /// Timeout for a response that the command can do without.
 const OPTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -94,8 +97,8 @@ pub(super) struct ClusterClient {
     token_endpoints: Vec<Address>,
     response_timeout: Duration,
     throttle: Throttle,
-    /// Endpoints that have failed. They are tried last.
-    failed_endpoints: RefCell<BTreeSet<String>>,
+    /// When each endpoint has last failed. Such endpoints are tried last.
+    failed_endpoints: RefCell<BTreeMap<String, Instant>>,
     /// When each endpoint last passed the check that it is a member and does not hang.
     checked_at: RefCell<BTreeMap<String, Instant>>,
     /// Whether the user was told that responses are stale. A command can send thousands of requests.
@@ -354,9 +357,7 @@ impl ClusterClient {
                 }
                 Err(error) => {
                     let is_lost = error.kind == FailureKind::OutcomeUnknown;
-                    self.failed_endpoints
-                        .borrow_mut()
-                        .insert(endpoint.to_string());
+                    self.record_failure(endpoint);
                     failures.push(error.context(endpoint));
                     is_lost && kind == RequestKind::Change
                 }
@@ -437,8 +438,14 @@ impl ClusterClient {
         path: &str,
         params: &[(&str, &str)],
     ) -> BTreeMap<String, T> {
-        self.get_from_each_within(None, path, params, OPTIONAL_RESPONSE_TIMEOUT, Duration::MAX)
-            .await
+        self.get_from_each_within(
+            &self.endpoints,
+            path,
+            params,
+            OPTIONAL_RESPONSE_TIMEOUT,
+            Duration::MAX,
+        )
+        .await
     }
 
     /// Like [`get`](Self::get), but also returns the responses of the other endpoints, unless they are slow.
@@ -455,23 +462,31 @@ impl ClusterClient {
             })
         };
         let (chosen, content) = self.with_failover(RequestKind::Read, attempt).await?;
-        let others =
-            self.get_from_each_within(Some(&chosen), path, params, STATUS_TIMEOUT, Duration::MAX);
-        Ok((content, others.await.into_values().collect()))
+        let mut others = self.endpoints.clone();
+        others.retain(|endpoint| *endpoint != chosen && !self.has_just_failed(endpoint));
+        let responses = self
+            .get_from_each_within(&others, path, params, STATUS_TIMEOUT, Duration::MAX)
+            .await;
+        for endpoint in others
+            .iter()
+            .filter(|it| !responses.contains_key(&it.to_string()))
+        {
+            self.record_failure(endpoint);
+        }
+        Ok((content, responses.into_values().collect()))
     }
 
     /// `timeout` starts once a name is resolved, and `total_timeout` includes the resolution.
     async fn get_from_each_within<T: DeserializeOwned + Send + 'static>(
         &self,
-        except: Option<&Address>,
+        endpoints: &[Address],
         path: &str,
         params: &[(&str, &str)],
         timeout: Duration,
         total_timeout: Duration,
     ) -> BTreeMap<String, T> {
         let mut requests = JoinSet::new();
-        let is_asked = |endpoint: &&Address| self.endpoints.len() > 1 && except != Some(endpoint);
-        for endpoint in self.endpoints.iter().filter(is_asked) {
+        for endpoint in endpoints.iter().filter(|_| self.endpoints.len() > 1) {
             let name = endpoint.to_string();
             let url = endpoint.url(path, params);
             let http = self.http_for(&url);
@@ -510,17 +525,32 @@ impl ClusterClient {
         }
     }
 
+    fn record_failure(&self, endpoint: &Address) {
+        self.failed_endpoints
+            .borrow_mut()
+            .insert(endpoint.to_string(), Instant::now());
+    }
+
+    fn has_just_failed(&self, endpoint: &Address) -> bool {
+        let failed_at = self
+            .failed_endpoints
+            .borrow()
+            .get(&endpoint.to_string())
+            .copied();
+        failed_at.is_some_and(|at| at.elapsed() < FAILED_ENDPOINT_BACKOFF)
+    }
+
     /// The endpoints, with those that have failed earlier at the end.
     fn ordered_endpoints(&self) -> Vec<&Address> {
         let failed_endpoints = self.failed_endpoints.borrow();
         let mut endpoints: Vec<&Address> = self.endpoints.iter().collect();
-        endpoints.sort_by_key(|endpoint| failed_endpoints.contains(&endpoint.to_string()));
+        endpoints.sort_by_key(|endpoint| failed_endpoints.contains_key(&endpoint.to_string()));
         endpoints
     }
 
     /// Checks that the endpoint does not hang and is not an nsqd. An nsqd has the same paths for topics and channels,
     /// and would delete their messages.
-    async fn check_endpoint(&self, endpoint: &Address) -> Result<(), CliError> {
+    pub(super) async fn check_endpoint(&self, endpoint: &Address) -> Result<(), CliError> {
         let name = endpoint.to_string();
         let checked = self.checked_at.borrow().get(&name).copied();
         if checked.is_some_and(|at| at.elapsed() < ENDPOINT_CHECK_TTL) {

@@ -71,7 +71,7 @@ impl ClusterClient {
         &self,
         timeout: Duration,
     ) -> BTreeMap<String, ClusterStatus> {
-        self.get_from_each_within(None, STATUS_PATH, &[], STATUS_TIMEOUT, timeout)
+        self.get_from_each_within(&self.endpoints, STATUS_PATH, &[], STATUS_TIMEOUT, timeout)
             .await
     }
 
@@ -86,7 +86,7 @@ impl ClusterClient {
     /// What each endpoint says about its health, if there are several endpoints.
     pub(crate) async fn health_of_each(&self) -> BTreeMap<String, HealthResponse> {
         self.get_from_each_within(
-            None,
+            &self.endpoints,
             HEALTH_PATH,
             &[],
             ENDPOINT_CHECK_TIMEOUT,

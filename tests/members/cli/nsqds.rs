@@ -2,12 +2,14 @@
 //! is cut off.
 
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use crate::support::cli::run_cli;
 use crate::support::cluster::Cluster;
 use crate::support::imitated_nsqd::ImitatedNsqd;
+use crate::support::member::Member;
 use crate::support::nsqd::nsqd_http_port;
 use crate::support::update_scenario::{UpdateScenario, nsqd_info};
 use crate::support::{free_port, mock_http, wait_until};
@@ -216,4 +218,30 @@ fn the_check_fails_until_every_nsqd_is_connected_to_every_endpoint() {
     let complete = check(&all).expect_code(0);
     assert_eq!(complete.stdout, "every endpoint has 1 nsqd\n");
     check(&[a.http_port, free_port()]).expect_code(3);
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    check(&[hanging.local_addr().unwrap().port(), a.http_port])
+        .expect_stderr(3, "no response within 2s");
+}
+
+#[test]
+fn a_deletion_does_not_wait_again_and_again_for_an_endpoint_that_fails() {
+    let member = Member::start_single(&[]);
+    let _nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    let (sender, requests) = std::sync::mpsc::channel();
+    let failing = mock_http::serve(move |_, target| {
+        sender.send((Instant::now(), target.to_string())).unwrap();
+        (0, String::new())
+    });
+    let args = ["channel", "delete", "orders", "billing", "--on-nsqds"];
+    run_cli(&[member.http_port, failing], &args).expect_code(0);
+    let listings = requests
+        .try_iter()
+        .filter(|(_, target)| target.starts_with("/nsqds"));
+    let times = Vec::from_iter(listings.map(|(at, _)| at));
+    assert!(!times.is_empty());
+    assert!(
+        times
+            .windows(2)
+            .all(|pair| pair[1] - pair[0] >= Duration::from_secs(5))
+    );
 }

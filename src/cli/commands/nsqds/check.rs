@@ -75,6 +75,8 @@ async fn connected_nsqds(
     client: &ClusterClient,
     endpoint: &Address,
 ) -> Result<BTreeSet<String>, CliError> {
+    // The timeout for a list of all nsqds is too long to wait for an endpoint that hangs.
+    client.check_endpoint(endpoint).await?;
     match client.status_of(endpoint).await {
         // A member also lists the nsqds of its peers.
         Ok(_) => {
