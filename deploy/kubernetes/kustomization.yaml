@@ -17,6 +17,6 @@ configurations:
 #  - allow-all-peers   # relies on the network policy instead of the cluster secret
 images:
   - name: raftlookupd
-    newTag: 0.20.0
+    newTag: 0.21.0
     # Where you have pushed the image:
     #newName: registry.example.com/raftlookupd

@@ -42,7 +42,7 @@ spec:
       containers:
         - name: apply
           # Use the image of the members. `images` in kustomization.yaml does not apply to this file.
-          image: raftlookupd:0.20.0
+          image: raftlookupd:0.21.0
           command: [raftlookupd, apply, /topics/topics.toml, --prune, --wait]
           env:
             - name: HTTP_SERVICE
