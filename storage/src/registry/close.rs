@@ -1,7 +1,7 @@
 //! Defines what the registry records about the end of an nsqd's last session at a member. PURE.
 //!
-//! The stored form is a time. Two times that no clock shows stand for the closes at an adopter, so that the previous
-//! release applies these closes to the same state hash. Applying an event therefore treats all closes alike: only the
+//! The stored form is a time. Two times that no clock shows stand for the closes at an adopter, because the data format has
+//! no other place for them. Applying an event therefore treats all closes alike: only the
 //! queries and the leader tell them apart.
 
 use serde::{Deserialize, Serialize};

@@ -85,7 +85,7 @@ fn closes() {
         line(detach(Close::Adopted), b"\x02\x03\x02h1\xfbl \x01"),
         line(detach(Close::At(2)), b"\x02\x03\x02h1\xfbl \x02"),
     ]);
-    // The previous release keeps the greater number.
+    // The stored numbers have the same order as the closes.
     assert!([0, 1, 2].map(Close::from).is_sorted());
 }
 
