@@ -1,23 +1,13 @@
 skip 'cargo install' 'builds the program, as the tests do'
 needs nsqd nsq_tail
 export TMPDIR=$HOME/tmp
-# A reader is slower than nsqd, which asks for a topic's channels only once it has connected.
-connected() { until grep -sq 'peer info' "$output"; do pause; done; }
 
 # Start a cluster
 background 'raftlookupd dev'
 prints 'ready: '
-shows 'export RAFTLOOKUPD_ENDPOINTS' -x 'healthy'
-
-# Register an nsqd
-background 'nsqd --data-path'
-connected
-run 'channel=shipping'
-shows ':4361/lookup' '["billing","shipping"],"producers":[{'
+run 'export RAFTLOOKUPD_ENDPOINTS'
 
 # Publish before the cluster starts
-kill -- "-${groups[-1]}"
-until curl -s '127.0.0.1:4361/lookup?topic=orders' | grep -F '"producers":[]' >/dev/null; do pause; done
 stop_all
 background 'nsqd --data-path'
 shows 'order 1' 'OK'
@@ -34,15 +24,20 @@ shows 'raftlookupd apply -' 'the members have created the channels'
 shows 'raftlookupd queues' '1/1    yes       no consumer on 1 nsqd'
 run 'raftlookupd channel delete'
 
-# Kill the leader: its name and process id are what `raftlookupd dev` has printed.
-leader=$(grep -oE 'n[1-3] is the leader' "$cluster_output" | tail -n 1 | cut -d ' ' -f 1)
-pid=$(grep -E "^ +$leader " "$cluster_output" | awk '{ print $5 }')
+# Lose the nsqd's only member. The members learn each other's V1 addresses within two seconds, which a reader needs too.
+knows_n1() { curl -sf "127.0.0.1:$1/cluster/members" | grep -F '"127.0.0.1:4160"'; }
+eventually knows_n1 4261
+eventually knows_n1 4361
+pid=$(awk '$1 == "n1" && $2 == "127.0.0.1:4160" { print $5; exit }' "$cluster_output")
 kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
-shows 'raftlookupd lookup orders' '127.0.0.1:4150'
-shows 'raftlookupd status' "$leader does not respond to the leader"
-prints "raftlookupd --name=$leader"
-spawn eval "$(grep -rhE "raftlookupd --name=$leader" "$world/output")"
+unset -f kill
+shows 'raftlookupd status' 'n1 does not respond to the leader'
+prints 'adopted an nsqd'
+shows 'raftlookupd lookup invoices' '127.0.0.1:4150'
+prints 'raftlookupd --name=n1'
+spawn eval "$(grep -rhE 'raftlookupd --name=n1' "$world/output")"
+prints "withdrew this member's address"
 shows 'raftlookupd status' -x 'healthy'
 
 # Find out why an nsqd is not listed
