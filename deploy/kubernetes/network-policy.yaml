@@ -17,7 +17,7 @@ spec:
     - ports:
         - port: tcp
         - port: http
-        # For Istio's ambient mode. Read "Service meshes" in docs/kubernetes.md first.
+        # For Istio's ambient mode. Every pod in the mesh can then reach the peer port, so keep the cluster secret.
         #- port: 15008
     - from:
         - podSelector:

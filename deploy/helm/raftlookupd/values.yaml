@@ -85,7 +85,8 @@ nsqlookupd:
   topicsOnNsqds: false
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write. `helm test` uses it too.
   topicsTokenSecret:
-  # For the pods of the Job and of `helm test`, for example to keep the sidecar of a service mesh out of them.
+  # For the pods of the Job and of `helm test`, for example to keep the sidecar of a service mesh out of them. With a sidecar
+  # that never exits, these pods never complete, and Helm times out.
   topicsPodLabels: {}
   topicsPodAnnotations: {}
 
@@ -95,9 +96,9 @@ nsqlookupd:
   persistence:
     # Without it, a member that is rescheduled gets its data from the others, and a restart of all members loses it.
     enabled: true
-    # Changing this later takes extra steps: see docs/kubernetes.md.
+    # `helm upgrade` cannot change this, because Kubernetes refuses changes to the claim template of a StatefulSet.
     size: 1Gi
-    # "-" for the default class.
+    # "-" for the default class. Most volumes are tied to one zone, and their member can then run only in that zone.
     storageClass: "-"
     accessModes:
       - ReadWriteOnce
@@ -117,7 +118,8 @@ nsqlookupd:
   # Admits only members to the peer port, if your network plugin enforces policies.
   networkPolicy:
     enabled: true
-    # More ingress rules, in the format of a NetworkPolicy. See "Service meshes" in docs/kubernetes.md.
+    # More ingress rules, in the format of a NetworkPolicy. If you admit the tunnel of a service mesh, such as port 15008 in
+    # Istio's ambient mode, every pod in the mesh can reach the peer port, so do not rely on peerAllow alone.
     extraIngress: []
 
   # For the members' pods.

@@ -23,7 +23,7 @@ as_on_machines() {
   sed -E "${rules[@]}"
 }
 
-for text in 'helm install lookup' 'kubectl taint' 'helm get values' 'kubectl patch pvc' 'kubectl apply'; do
+for text in 'helm install lookup' 'kubectl taint' 'helm get values' 'kubectl apply'; do
   skip "$text" 'needs Kubernetes'
 done
 cluster
