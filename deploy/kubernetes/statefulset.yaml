@@ -5,6 +5,7 @@ metadata:
   labels:
     app.kubernetes.io/name: raftlookupd
 spec:
+  # When you scale, also change --initial-cluster below, and follow "Scale" in docs/kubernetes.md.
   replicas: 3
   serviceName: raftlookupd
   # The members of a new cluster wait for each other.
@@ -35,6 +36,8 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      # To require a spread, see "Placement" in docs/kubernetes.md. An entry of topologySpreadConstraints has no effect here
+      # unless you add `labelSelector: { matchLabels: { app.kubernetes.io/name: raftlookupd } }` to it.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -81,6 +84,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+          # If you serve HTTPS, also add its port to services.yaml and network-policy.yaml.
           ports:
             - name: tcp
               containerPort: 4160

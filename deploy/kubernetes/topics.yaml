@@ -1,5 +1,8 @@
-# Declares topics and channels, so that they exist before their first message. After a change:
+# Declares topics and channels, so that they exist before their first message. Enter your topics and the name of your image
+# below, and run this command after each change:
 # kubectl replace --force -f deploy/kubernetes/topics.yaml --namespace nsq
+#
+# Keep this file out of your overlay, because `kubectl apply` does not run a finished Job again.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -18,7 +21,8 @@ kind: ConfigMap
 metadata:
   name: raftlookupd-topics-job
 data:
-  # If an overlay renames this Service, enter the new name here.
+  # If an overlay renames this Service, enter the new name here. If you patch the Job instead, set its variable
+  # RAFTLOOKUPD_ENDPOINTS to SERVICE:4161.
   raftlookupd-http-service: raftlookupd-http
 ---
 apiVersion: batch/v1

@@ -28,7 +28,7 @@ nsqlookupd:
     # The addresses of the members' own Services, in order. With them, the Nth member gets the Nth nsqlookupd's name.
     clusterIPs: []
 
-  # Changing this later takes a second step: see docs/kubernetes.md.
+  # Changing this later takes a second step: see "Scale" in docs/kubernetes.md.
   replicaCount: 3
 
   # When an nsqd gets OK: receipt or commit. Empty means receipt. With commit, the chart also sets --fast-nsqd-start.
@@ -58,15 +58,19 @@ nsqlookupd:
   extraVolumes: []
   extraVolumeMounts: []
 
-  # Names of Secrets in the release's namespace: see docs/kubernetes.md. Members use a changed Secret without a restart.
+  # Names of Secrets in the release's namespace. Members use a changed Secret without a restart. docs/security.md explains
+  # the files.
   secrets:
     # Has the key `secret`, with which members authenticate each other. Required, unless you set peerTls or peerAllow.
+    # If you add it to a running cluster, writes fail for about 45 seconds during the rollout, but lookups continue.
     cluster:
     # Has the key `auth.toml`, with the tokens of HTTP clients.
     tokens:
-    # Has `tls.crt`, `tls.key` and `ca.crt`, for TLS between members.
+    # Has `tls.crt`, `tls.key` and `ca.crt`, for TLS between members. The certificate must cover the names of all members,
+    # such as *.lookup-nsqlookupd.nsq.svc for the release lookup in the namespace nsq.
     peerTls:
-    # Has `tls.crt` and `tls.key`, for HTTPS, and for nsqds that use TLS.
+    # Has `tls.crt` and `tls.key`, for HTTPS, and for nsqds that use TLS. The certificate must cover the members' names and
+    # the host names that consumers use. For `kubectl port-forward`, it must also cover localhost.
     tls:
     # Has `ca.crt`, with which repairs verify nsqds that run with --tls-required.
     nsqdCa:
@@ -77,11 +81,12 @@ nsqlookupd:
   httpsPort: 4163
 
   # Topics and channels to create before their first message, such as {orders: [billing], audit: []}. Names that you remove
-  # from here are no longer declared, and {} withdraws all of them. To remove names, pass your whole values file and omit
+  # from here are no longer declared, and {} removes all of them. To remove names, pass your whole values file and omit
   # --reuse-values, which merges the old names back in.
   topics:
   # Let the Job create the channels on nsqds that already have their topic, and fail unless it reaches every listed nsqd.
-  # With repairChannels, the members create these channels in any case.
+  # With repairChannels, the members create these channels in any case. The Job has no certificates, so this option does not
+  # work if your nsqds require TLS and use a private CA.
   topicsOnNsqds: false
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write. `helm test` uses it too.
   topicsTokenSecret:
@@ -103,7 +108,8 @@ nsqlookupd:
     accessModes:
       - ReadWriteOnce
 
-  # A startup probe and a preStop hook that keep the quorum during rollouts and drains. They need `sh` in the image.
+  # A startup probe and a preStop hook that keep the quorum during rollouts and drains. They need `sh` in the image, and
+  # access to the other pods' HTTP ports. The liveness and readiness probes do not depend on a quorum.
   quorumChecks: true
   # The longest time that a stopping pod waits for a member that is down.
   terminationGracePeriodSeconds: 600
@@ -111,8 +117,13 @@ nsqlookupd:
   podDisruptionBudget:
     enabled: true
 
-  # The networks from which members may connect to each other. Without secrets.cluster or secrets.peerTls, any pod in these
-  # networks that reaches the peer port can take a member's place. See "The peer port" in docs/kubernetes.md.
+  # The networks from which members may connect to each other. The chart renders only if this list, secrets.cluster or
+  # secrets.peerTls guards the peer port. The same settings count in extraArgs and extraEnv, but the chart cannot see them in
+  # extraEnvFrom or in a configuration file.
+  #
+  # Pods get new addresses, so the list cannot tell members from other pods. Without a secret or TLS, any pod in these networks
+  # that reaches the peer port can take a member's place. Do without both only if your network plugin enforces network policies,
+  # which flannel, for example, does not. networkPolicy then admits only members, and the list can be ["0.0.0.0/0", "::/0"].
   peerAllow: []
 
   # Admits only members to the peer port, if your network plugin enforces policies.
@@ -168,6 +179,7 @@ metrics:
     interval: 15s
     scrapeTimeout: ""
     # If anonymous clients may not read: a Secret in the ServiceMonitor's namespace, whose key `token` has the scope read.
+    # Prometheus sends the token over plain HTTP.
     tokenSecret: ""
     relabelings: []
     metricRelabelings: []
