@@ -65,7 +65,7 @@ async fn serve_nsqd(channels: usize) -> Target {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_registry_is_known_and_confirmed_only_while_the_node_runs() {
+async fn the_registry_is_known_and_confirmed_only_once_it_has_loaded() {
     let (environment, loaded) = environment();
     assert!(!environment.is_caught_up() && !environment.confirm_registry(TIMEOUT).await);
     assert_eq!(environment.member_and_time(), None);

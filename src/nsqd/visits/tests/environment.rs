@@ -297,7 +297,7 @@ impl SimulatedClient {
         };
         {
             let nsqd = &mut world.state().nsqds[self.nsqd];
-            nsqd.has_failed |= response.is_err();
+            nsqd.has_failed[self.environment.member] |= response.is_err();
             nsqd.recreate_topic_after(&request);
         }
         world.wake();

@@ -50,8 +50,8 @@ pub(super) struct Nsqd {
     pub(super) idle_topics: BTreeSet<String>,
     /// `None` unless it is an ordinary nsqd.
     pub(super) recreations: Option<Recreations>,
-    /// Whether any request of a member has failed.
-    pub(super) has_failed: bool,
+    /// For each member, whether one of its requests has failed during its present session.
+    pub(super) has_failed: [bool; MEMBERS],
     /// Whether it has closed its HTTP port. It goes on sending PINGs.
     pub(super) is_exiting: bool,
     pub(super) is_stopped: bool,
@@ -203,7 +203,7 @@ impl Nsqd {
         self.slow_deletion = Some((topic.into(), channel.into(), Instant::now() + duration));
     }
 
-    /// Loses its disk, and gets a message for each of its topics before it has greeted any member.
+    /// Loses its disk, and creates its topics again without channels.
     pub(super) fn lose_disk(&mut self) {
         self.topics
             .values_mut()

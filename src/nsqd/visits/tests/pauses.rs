@@ -94,6 +94,8 @@ fn an_operators_pause_stays_unless_a_member_fails_during_its_topics_repair() {
         }
         let running = (0..MEMBERS).filter(|member| fails_after.is_some() || *member != victim);
         running.for_each(|member| world.connect_to(nsqd, member));
+        // Any later request counts as a needless second look.
+        world.end_recreations();
         world.run_for(2_000).await;
         world.state().nsqds[nsqd].pause_by_operator(TOPICS[1]);
         if let Some(millis) = fails_after {
@@ -102,8 +104,7 @@ fn an_operators_pause_stays_unless_a_member_fails_during_its_topics_repair() {
         }
         world.state().nsqds[nsqd].requests.clear();
         world.run_for(TAKEOVER_TIMEOUT_MS).await;
-        let mut requests = std::mem::take(&mut world.state().nsqds[nsqd].requests);
-        requests.retain(|request| TOPICS.iter().any(|topic| request.contains(topic)));
+        let requests = std::mem::take(&mut world.state().nsqds[nsqd].requests);
         assert!(
             fails_after == Some(0) || requests.is_empty(),
             "{requests:?}"

@@ -29,7 +29,8 @@ const REPAIR_REQUESTS: u64 = 5;
 /// Decides when an nsqd's topic is deleted and created again.
 pub(super) struct Recreations {
     random: Random,
-    next_at: Instant,
+    /// `None` once the history lets the members come to rest.
+    next_at: Option<Instant>,
     /// After this many further requests about the topic, it happens once more.
     requests_until_next: Option<u64>,
     /// The sessions that have seen the topic return without channels.
@@ -54,7 +55,7 @@ impl World {
         nsqd.idle_topics.insert(IDLE_TOPIC.into());
         nsqd.recreations = Some(Recreations {
             random: Random::new(random.between(0, u32::MAX.into()), 2),
-            next_at: Instant::now() + Duration::from_millis(random.between(0, 20_000)),
+            next_at: Some(Instant::now() + Duration::from_millis(random.between(0, 20_000))),
             requests_until_next: None,
             witnesses: Default::default(),
         });
@@ -64,7 +65,9 @@ impl World {
     /// Ends the deletions of topics, so that the members can come to rest.
     pub(super) fn end_recreations(&self) {
         for nsqd in &mut self.state().nsqds {
-            nsqd.recreations = None;
+            if let Some(plan) = &mut nsqd.recreations {
+                (plan.next_at, plan.requests_until_next) = (None, None);
+            }
         }
     }
 }
@@ -74,11 +77,12 @@ impl Nsqd {
         let Some(plan) = self
             .recreations
             .as_mut()
-            .filter(|it| it.next_at <= Instant::now())
+            .filter(|it| it.next_at.is_some_and(|at| at <= Instant::now()))
         else {
             return;
         };
-        plan.next_at = Instant::now() + Duration::from_millis(plan.random.between(5_000, 90_000));
+        plan.next_at =
+            Some(Instant::now() + Duration::from_millis(plan.random.between(5_000, 90_000)));
         let requests = plan.random.between(1, REPAIR_REQUESTS);
         plan.requests_until_next = plan.random.percent_chance(50).then_some(requests);
         let asks_for_channels = plan.random.percent_chance(30);
@@ -138,11 +142,12 @@ pub(super) fn check_recreated_topics(state: &State) {
             .topics
             .get(RECREATED_TOPIC)
             .is_some_and(|it| it.channels.is_empty());
-        // A member lists a failing nsqd unrepaired.
-        if !is_bare || nsqd.has_failed || !nsqd.commands.is_empty() {
+        if !is_bare || !nsqd.commands.is_empty() {
             continue;
         }
-        for (member, node) in state.cluster.nodes.iter().enumerate() {
+        // A member lists a failing nsqd unrepaired.
+        let members = state.cluster.nodes.iter().enumerate();
+        for (member, node) in members.filter(|(member, _)| !nsqd.has_failed[*member]) {
             if let Some(session) =
                 plan.witnesses[member].filter(|it| nsqd.sessions[member] == Some(*it))
             {

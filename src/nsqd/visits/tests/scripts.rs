@@ -181,8 +181,10 @@ async fn an_empty_topic_gets_its_only_channel_only_if_that_is_declared() {
     ] {
         let world = World::start(0, registry);
         world.state().has_consumers = false;
-        world.state().has_publishers = false;
         let nsqd = start_bare_nsqd(&world, Fault::None);
+        world.state().nsqds[nsqd]
+            .idle_topics
+            .insert("orders".into());
         world.run_for(900).await;
         let state = world.state();
         assert!(state.is_listed(0, nsqd, "orders"), "{registry}");

@@ -43,7 +43,6 @@ pub(super) struct State {
     pub(super) cluster: Cluster,
     pub(super) nsqds: Vec<Nsqd>,
     pub(super) disks: [Disk; MEMBERS],
-    pub(super) has_publishers: bool,
     pub(super) has_consumers: bool,
     /// What must hold at every moment.
     pub(super) invariant: fn(&State),
@@ -79,7 +78,6 @@ impl World {
             cluster,
             nsqds: Vec::new(),
             disks: Default::default(),
-            has_publishers: true,
             has_consumers: true,
             invariant: |_| {},
             processes: Default::default(),
@@ -185,6 +183,7 @@ impl World {
         let mut state = self.state();
         let State { nsqds, cluster, .. } = &mut *state;
         let (info, source) = (nsqds[nsqd].info(), nsqds[nsqd].source_address(member));
+        nsqds[nsqd].has_failed[member] = false;
         let session = &mut nsqds[nsqd].sessions[member];
         let target = Target::new(&producer_id(nsqd), &info, &source, None);
         cluster.command(member, |owner, now, db, can_commit| {
@@ -363,8 +362,9 @@ impl State {
             self.next_tick_at = Instant::now() + TICK_INTERVAL;
             self.tick();
         }
-        self.publish_and_consume();
+        // Before a consumer gives a wrongly listed topic its first channel.
         check_recreated_topics(self);
+        self.publish_and_consume();
         (self.invariant)(self);
     }
 
@@ -398,7 +398,7 @@ impl State {
                         .or_insert(now..now)
                         .end = now;
                 }
-                topic.publish((self.has_publishers && !nsqd.idle_topics.contains(name)).into());
+                topic.publish((!nsqd.idle_topics.contains(name)).into());
                 if self.has_consumers
                     && !topic.channels.contains_key(FIRST_CHANNEL)
                     && self
