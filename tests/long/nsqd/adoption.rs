@@ -5,7 +5,7 @@ use crate::support::certificates::CertificateAuthority;
 use crate::support::cluster::Cluster;
 use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
-use crate::support::{assert_contains, free_port, wait_until};
+use crate::support::{assert_contains, free_port, wait_for, wait_until};
 
 const STRANDED: &str = r#"nsqlookup_stranded_nsqds{member="c"}"#;
 
@@ -47,14 +47,14 @@ fn an_adopted_nsqd_stays_named_through_restarts_and_ends_with_its_own_list() {
     let wait_for_adoption = |cluster: &Cluster, nsqd: &NsqProcess| {
         let adopter =
             || (0..2).find(|index| cluster.members[*index].metric("nsqlookup_nsqd_sessions") == 1);
-        wait_until("the nsqd is adopted", || {
+        let adopter = wait_for("the nsqd is adopted", || {
             // Each change makes the nsqd dial, which it otherwise does only every 15 seconds.
             nsqd.post("/topic/create?topic=dial%23ephemeral");
             nsqd.post("/topic/delete?topic=dial%23ephemeral");
-            adopter().is_some() && cluster.members[0].metric(STRANDED) == 0
+            adopter().filter(|_| cluster.members[0].metric(STRANDED) == 0)
         });
         cluster.members[0].wait_until_lists("orders", &["127.0.0.1"]);
-        adopter().unwrap()
+        adopter
     };
     let stop = |cluster: &Cluster, nsqd: NsqProcess| {
         drop(nsqd);
@@ -77,22 +77,20 @@ fn an_adopted_nsqd_stays_named_through_restarts_and_ends_with_its_own_list() {
     let nsqd = start();
     let adopter = wait_for_adoption(&cluster, &nsqd);
     // Its next process learns of the adoption only from the registry.
-    cluster.members[adopter].kill();
-    cluster.members[adopter].start_and_wait();
+    cluster.members[adopter].restart_and_wait();
     wait_for_adoption(&cluster, &nsqd);
     stop(&cluster, nsqd);
 
     let nsqd = start();
-    wait_for_adoption(&cluster, &nsqd);
+    let adopter = wait_for_adoption(&cluster, &nsqd);
     assert_eq!(nsqd.lookupds().len(), 2);
     cluster.members[2].start_and_wait();
+    let adopter = &cluster.members[adopter];
     wait_until("the adopter withdraws", || {
-        let lookup = cluster.members[0]
-            .get_with_retry("/lookup?topic=orders")
-            .json();
-        assert_eq!(lookup["producers"].as_array().unwrap().len(), 1);
-        nsqd.lookupds() == [own.as_str()]
+        nsqd.lookupds() == [own.as_str()] && adopter.metric("nsqlookup_nsqd_sessions") == 0
     });
+    adopter.wait_until_committed();
+    assert_eq!(adopter.linearizable_lookup("orders"), ["127.0.0.1"]);
 }
 
 #[test]
