@@ -124,17 +124,4 @@ mod tests {
             assert_eq!(expiry_warnings(&members, expiry + 1).len(), 1);
         }
     }
-
-    #[test]
-    fn the_settings_have_the_names_that_peers_recognize() {
-        let values = expiry_values([("tls-cert", 1..2)].into());
-        let values = Vec::from_iter(values.iter().map(|it| (&*it.key, &*it.value)));
-        assert_eq!(
-            values,
-            [
-                ("the expiry of --tls-cert", "2"),
-                ("the start of the validity of --tls-cert", "1")
-            ]
-        );
-    }
 }

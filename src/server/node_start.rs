@@ -182,3 +182,32 @@ pub(super) fn node_config(
         tcp_address: peers.tcp_address.clone(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Invocation, load};
+
+    #[test]
+    fn the_settings_that_members_compare_keep_their_texts() {
+        let args = [
+            "--inactive-producer-timeout=5m",
+            "--tombstone-lifetime=45s",
+            "--registration-retention=48h",
+        ];
+        let Ok(Invocation::Member { config, .. }) = load(args.map(Into::into), [], "host1") else {
+            panic!("the flags are not valid");
+        };
+        let texts = common_settings(&config)
+            .into_iter()
+            .map(|it| format!("{}={}", it.key, it.value));
+        assert_eq!(
+            Vec::from_iter(texts),
+            [
+                "--inactive-producer-timeout=5m0s",
+                "--tombstone-lifetime=45s",
+                "the flag --registration-retention=48h0m0s"
+            ]
+        );
+    }
+}

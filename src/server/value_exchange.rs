@@ -122,12 +122,18 @@ mod tests {
                 "the start of the validity of --tls-cert=1",
             ]
         );
-        let rules = AccessRules::parse(r#"anonymous = ["read"]"#).unwrap();
+        let [one, other] = ["11", "22"].map(|byte| byte.repeat(32));
+        let file = format!(
+            "anonymous = ['read', 'nsqd']
+            tokens.a = {{ hash = 'sha256:{other}', scopes = ['cluster'] }}
+            tokens.b = {{ hash = 'sha256:{one}', scopes = ['write', 'read'], expires = 2030-01-02T03:04:05Z }}"
+        );
         assert_eq!(
-            from_access_rules(&rules).map(|it| it.key),
+            from_access_rules(&AccessRules::parse(&file).unwrap())
+                .map(|it| format!("{}={}", it.key, it.value)),
             [
-                "anonymous in --auth-file",
-                "the checksum of the tokens in --auth-file"
+                "anonymous in --auth-file=[read, nsqd]",
+                "the checksum of the tokens in --auth-file=c459"
             ]
         );
     }
