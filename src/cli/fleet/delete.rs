@@ -372,7 +372,10 @@ impl Deletion<'_> {
     }
 
     fn warn_if_last_channel(&self, survey: &FleetSurvey) {
-        let mut topics = survey.reports.values().flat_map(|stats| &stats.topics);
+        let mut topics = survey
+            .reports
+            .values()
+            .filter_map(|stats| stats.topic(self.topic));
         if let Some(channel) = self.channel
             && topics.any(|topic| topic.channels.len() == 1 && topic.has_channel(channel))
         {
