@@ -1,5 +1,5 @@
-//! Polls the other members for their reports: their alarms (so that every member can show all alarms), their settings,
-//! and their addresses for nsqds. The leader also reports the progress of all members.
+//! Polls the other members for their reports: their alarms (so that every member can show all alarms), their values,
+//! such as settings, and their addresses for nsqds. The leader also reports the progress of all members.
 //!
 //! Reports are collected in advance, because a health probe has no time to wait for distant members. The handshakes of
 //! these requests also tell each member the versions of all other members.
@@ -41,7 +41,7 @@ struct MemberRecord {
     alarms: Vec<RaisedAlarm>,
     /// The address at which nsqds reach the member.
     tcp_address: Option<String>,
-    /// The member's name, and its settings.
+    /// The member's name, and what it has reported.
     values: Option<(String, Vec<ReportedValue>)>,
 }
 

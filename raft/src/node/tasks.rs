@@ -9,7 +9,7 @@
 //! | `ReadIndex`, or `Lease` with read leases | the leader | 2 s | the self-check tries a linearizable read |
 //! | an empty `ProbeEntry` | the leader | 2 s | the self-check tries the connection that carries writes |
 //! | an empty `ProbeEntry` | each other follower | 1 s | to keep a connection open for its heartbeats, should it be elected |
-//! | `Report` | each member | 2 s | to learn alarms, settings and state hashes |
+//! | `Report` | each member | 2 s | to learn alarms, reported values and state hashes |
 //! | a new handshake, then `Links` | each member | 4 s | old connections would hide an expired certificate or a lost firewall rule |
 //!
 //! It also responds to the leader's heartbeats. A learner omits the two requests of the self-check.

@@ -121,7 +121,7 @@ rpcs! {
     StateHash(StateHashRequest) -> StateHashResponse, Small;
     /// No supported version sends this.
     RetiredAlarms(RetiredAlarms) -> (), Small;
-    /// Asks for the receiver's problems and settings.
+    /// Asks for the receiver's problems and reported values.
     Report(ReportRequest) -> MemberReport, Small;
     /// An operator's change, forwarded to the leader, which rejects it if it arrives too late.
     TimedChange(TimedChangeRequest) -> AffectedMember, Small;
@@ -412,7 +412,7 @@ pub(crate) struct TimedChangeRequest {
     pub(crate) sent_at: UnixMillis,
 }
 
-/// Requests the receiver's alarms, settings and state hash.
+/// Requests the receiver's alarms, reported values and state hash.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ReportRequest;
 
