@@ -64,7 +64,8 @@ const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the check of an endpoint stays valid. A command can send thousands of requests.
 const ENDPOINT_CHECK_TTL: Duration = Duration::from_secs(1);
 
-/// How long an endpoint that has failed is left out of the lists that a command reads again and again from all endpoints.
+/// How long an endpoint that has failed a required request is left out of the lists that a command reads again and again
+/// from all endpoints. One that is merely slow is asked each time, because its connections can reveal a shared address.
 const FAILED_ENDPOINT_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Timeout for a response that the command can do without.
@@ -467,12 +468,6 @@ impl ClusterClient {
         let responses = self
             .get_from_each_within(&others, path, params, STATUS_TIMEOUT, Duration::MAX)
             .await;
-        for endpoint in others
-            .iter()
-            .filter(|it| !responses.contains_key(&it.to_string()))
-        {
-            self.record_failure(endpoint);
-        }
         Ok((content, responses.into_values().collect()))
     }
 

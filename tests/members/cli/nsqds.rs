@@ -233,15 +233,9 @@ fn a_deletion_does_not_wait_again_and_again_for_an_endpoint_that_fails() {
         (0, String::new())
     });
     let args = ["channel", "delete", "orders", "billing", "--on-nsqds"];
-    run_cli(&[member.http_port, failing], &args).expect_code(0);
-    let listings = requests
-        .try_iter()
-        .filter(|(_, target)| target.starts_with("/nsqds"));
-    let times = Vec::from_iter(listings.map(|(at, _)| at));
-    assert!(!times.is_empty());
-    assert!(
-        times
-            .windows(2)
-            .all(|pair| pair[1] - pair[0] >= Duration::from_secs(5))
-    );
+    run_cli(&[failing, member.http_port], &args).expect_code(0);
+    let (failed_at, _) = requests.recv().unwrap();
+    for (at, target) in requests.try_iter() {
+        assert!(!target.starts_with("/nsqds") || at - failed_at >= Duration::from_secs(5));
+    }
 }
