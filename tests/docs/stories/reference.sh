@@ -1,5 +1,3 @@
-run 'raftlookupd completion bash'
-
 # Retention
 spawn raftlookupd
 ready host1
