@@ -32,7 +32,7 @@ pid=$(awk '$1 == "n1" && $2 == "127.0.0.1:4160" { print $5; exit }' "$cluster_ou
 kill() { builtin kill "${@/PID/$pid}"; }
 run 'kill -9 PID'
 unset -f kill
-shows 'raftlookupd status' 'n1 does not respond to the leader'
+shows 'raftlookupd status' 'start n1 at'
 prints 'adopted an nsqd'
 shows 'raftlookupd lookup invoices' '127.0.0.1:4150'
 prints 'raftlookupd --name=n1'
