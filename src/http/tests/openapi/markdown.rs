@@ -19,6 +19,7 @@ of the responses, and you can generate a client from it.
 - To wait for changes, use a [stream of events](reference.md#server-sent-events), or a [long poll](reference.md#long-polls) with `wait` and `index`.
 - If the member runs with `--auth-file`, a request needs the route's [scope](security.md#scopes). Otherwise, only the scopes
   `cluster` and `debug` [are restricted](security.md#without-an-auth-file).
+- The [glossary](reference.md#glossary) explains terms such as pin, retention, set and watcher.
 - The API is [stable](upgrading.md#what-you-can-rely-on), except for the wording of `reason`, `summary`, `complaints` and the sentences in `problems`.
   Ignore fields that you do not know.
 ";
