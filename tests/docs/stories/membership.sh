@@ -3,6 +3,19 @@ secure_cluster
 start_nsqd
 
 has_stopped() { ! execute "$host" systemctl is-active raftlookupd; }
+nsqd_has_all_members() { nsqd_is_connected_to 'lookupd-a, \(lookupd-b, lookupd-c\|lookupd-c, lookupd-b\)'; }
+
+# Replace a member: an empty machine takes the name and address, and nothing else changes.
+lose host2
+on host2 boot
+run 'scp -rp cluster/lookupd-b host2:'
+on host2 run 'lookupd-b/install.sh'
+has_new_id() { raftlookupd cluster members | grep -E '^4 +lookupd-b' >/dev/null; }
+eventually has_new_id
+healthy lookupd-{a,b,c}
+on host2 is_secure
+curl -s 'host2:4161/channels?topic=orders' | grep billing >/dev/null
+eventually nsqd_has_all_members
 
 # Give the nsqds all members first
 if type -P nsqd >/dev/null; then
@@ -10,14 +23,14 @@ if type -P nsqd >/dev/null; then
   eventually nsqd_is_connected_to lookupd-b
 fi
 run 'raftlookupd nsqds update --yes'
-eventually nsqd_is_connected_to 'lookupd-a, lookupd-b, lookupd-c'
+eventually nsqd_has_all_members
 
 # Add a member
 on host4 boot
 run '--add lookupd-d=host4'
 background 'cluster add lookupd-d'
 on host4 run 'lookupd-d/install.sh'
-prints 'lookupd-d (id 4) is a voter'
+prints 'lookupd-d (id 5) is a voter'
 on host4 is_secure
 
 # Remove a member, and empty its data path
@@ -27,20 +40,20 @@ on host4 shows '--set-aside' "moved the member's data to"
 rm -r cluster/lookupd-d
 lose host4
 
-# Replace a member
+# Replace a member at a new address
 lose host2
 on host5 boot
 run '--replace lookupd-b=host5'
 background 'cluster replace lookupd-b lookupd-b'
 on host5 run 'lookupd-b/install.sh'
-prints 'is a voter and replaces lookupd-b (id 2)'
+prints 'is a voter and replaces lookupd-b (id 4)'
 on host5 is_secure
 
 # Update the addresses
 from docs/operations.md run 'admin.env'
 healthy lookupd-{a,b,c}
 run 'raftlookupd nsqds update --replace'
-eventually nsqd_is_connected_to 'lookupd-a, \(lookupd-b, lookupd-c\|lookupd-c, lookupd-b\)'
+eventually nsqd_has_all_members
 if type -P nsqd >/dev/null; then
   [ "$(curl -s nsqd1:4151/config/nsqlookupd_tcp_addresses | grep -o 'host[0-9]' | sort | xargs)" = 'host1 host3 host5' ]
 fi
