@@ -25,10 +25,11 @@ run 'cluster transfer-leader'
 # What changed, and who did it
 shows 'raftlookupd events' 'channel billing of orders was created by'
 
-# A rolling restart can finish while a member is dead.
+# Without its last line, the wait also ends while a member is dead.
 execute host3 systemctl stop raftlookupd
 until grep -w unreachable <(raftlookupd status) >/dev/null; do pause; done
 eventually nsqd_is_connected_to 'lookupd-a, lookupd-b'
-set +o pipefail
 on host1 run 'systemctl restart'
-on host1 run 'raftlookupd health --probe=sync'
+enter 'raftlookupd health --probe=sync'
+execute host1 bash -ec "$(sed '$d' <<<"$text")" >"$output" 2>&1
+nsqd_is_connected_to 'lookupd-a, lookupd-b'
