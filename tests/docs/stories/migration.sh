@@ -82,7 +82,11 @@ from docs/topics.md run 'raftlookupd apply'
 from docs/installation.md run 'raftlookupd backup'
 raftlookupd backup export raftlookupd.backup | grep back-host3 >/dev/null
 
-# Swap back
+# Swap back, with an nsqd that has only one member
+curl -sf -X PUT -d '["host2:4160"]' nsqd2:4151/config/nsqlookupd_tcp_addresses >/dev/null
+shows 'nsqds check' 'nsqd2:4150 is not connected to http://host1:4161'
+from docs/membership.md run 'raftlookupd nsqds update --yes'
+all_nsqds_are_connected
 for_machine() { # HOST BLOCK
   enter "$2"
   eval "${text//host1/$1}" >"$output" 2>&1
