@@ -98,7 +98,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}, or is too distant from it"
+          summary: "{{ $labels.instance }} cannot open a new connection to {{ $labels.peer }}, or is too far away from it"
           runbook: docs/monitoring.md#raftlookupdlinkbroken
 
       - alert: RaftlookupdHistoryForked
@@ -107,7 +107,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} conflicts with a peer, because a member was restored from an older copy"
+          summary: "{{ $labels.instance }} conflicts with a peer, because a member was started on an old copy"
           runbook: docs/monitoring.md#raftlookupdhistoryforked
 
       # increase() extrapolates, so without rounding, three changes would exceed the threshold.

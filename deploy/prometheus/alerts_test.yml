@@ -615,7 +615,7 @@ tests:
               instance: a:4161
               peer: b
             exp_annotations:
-              summary: "a:4161 cannot open a new connection to b, or is too distant from it"
+              summary: "a:4161 cannot open a new connection to b, or is too far away from it"
               runbook: docs/monitoring.md#raftlookupdlinkbroken
 
   - interval: 30s
@@ -648,7 +648,7 @@ tests:
               instance: a:4161
               type: forked
             exp_annotations:
-              summary: "a:4161 conflicts with a peer, because a member was restored from an older copy"
+              summary: "a:4161 conflicts with a peer, because a member was started on an old copy"
               runbook: docs/monitoring.md#raftlookupdhistoryforked
 
   - interval: 30s
