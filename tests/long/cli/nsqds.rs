@@ -8,7 +8,7 @@ use crate::support::member::Member;
 use crate::support::nsq_programs::{NsqProcess, find_program};
 use crate::support::nsqd::nsqd_http_address;
 use crate::support::remedies::follow_advice;
-use crate::support::{assert_contains, free_port, http, wait_until};
+use crate::support::{assert_contains, free_port, wait_until};
 
 #[test]
 fn running_nsqds_get_the_members_that_they_lack() {
