@@ -91,7 +91,8 @@ nsqlookupd:
   # If you use tokens: a Secret whose key `token` holds a token with the scopes read and write. `helm test` uses it too.
   topicsTokenSecret:
   # For the pods of the Job and of `helm test`, for example to keep the sidecar of a service mesh out of them. With a sidecar
-  # that never exits, these pods never complete, and Helm times out.
+  # that never exits, these pods never complete, and Helm times out. Use native sidecars, or turn the injection off,
+  # for example with the annotation `linkerd.io/inject: disabled` or the label `sidecar.istio.io/inject: "false"`.
   topicsPodLabels: {}
   topicsPodAnnotations: {}
 
@@ -102,8 +103,12 @@ nsqlookupd:
     # Without it, a member that is rescheduled gets its data from the others, and a restart of all members loses it.
     enabled: true
     # `helm upgrade` cannot change this, because Kubernetes refuses changes to the claim template of a StatefulSet.
+    # To enlarge the volumes by hand (untested), patch each claim, which needs a class with `allowVolumeExpansion`. Then
+    # delete the StatefulSet with `--cascade=orphan`, set the new size here, and upgrade.
     size: 1Gi
     # "-" for the default class. Most volumes are tied to one zone, and their member can then run only in that zone.
+    # Prefer a class with `WaitForFirstConsumer`. To move a member to another zone, delete its claim and its pod while the
+    # cluster is healthy.
     storageClass: "-"
     accessModes:
       - ReadWriteOnce
