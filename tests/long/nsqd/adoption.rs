@@ -9,14 +9,14 @@ use crate::support::{assert_contains, free_port, wait_for, wait_until};
 
 const STRANDED: &str = r#"nsqlookup_stranded_nsqds{member="c"}"#;
 
-/// Waits until the first two members know this many nsqds, and have met the third member.
+/// Waits until the first two members know this many nsqds, and the third member's V1 port, which differs from their own.
 fn wait_until_others_know(cluster: &Cluster, nsqds: usize) {
     wait_until(
         "the others know the nsqds, and have met their member",
         || {
             cluster.members[..2].iter().all(|member| {
                 let status = member.get_with_retry("/cluster/status").json();
-                status["producers"] == nsqds && status["members"][2]["last_contact_ms"].is_u64()
+                status["producers"] == nsqds && status["members"][2]["tcp_address"].is_string()
             })
         },
     );
