@@ -12,7 +12,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 ///
 /// One allocation per 512 KiB is sampled with its stack, as in Go's runtime; this cannot be enabled later. Unused memory
 /// returns to the system after one second instead of ten. With the default of four arenas per core, a member is a third
-/// larger and keeps growing slowly, because each arena keeps its own free space.
+/// larger and keeps growing slowly, because each arena keeps its own free space. An idle thread never empties its cache of
+/// freed blocks, so that cache takes only small ones. Larger ones would hold a third of a small member's memory after deletions.
 #[cfg(feature = "profiles")]
 #[expect(
     unsafe_code,
@@ -21,8 +22,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 // SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to define. A reference to a byte array
 // has the same layout, and this array ends with a zero.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 75] =
-    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1\0";
+static ALLOCATOR_OPTIONS: &[u8; 91] =
+    b"prof:true,prof_active:true,lg_prof_sample:19,dirty_decay_ms:1000,narenas:1,tcache_max:4096\0";
 
 /// Starts the thread with which jemalloc returns unused memory. Without it, that happens only during allocations, so a quiet
 /// member would count freed memory for a minute, and stay read-only. In `ALLOCATOR_OPTIONS`, each command would start it too.
