@@ -230,6 +230,49 @@ mod tests {
         text.split_whitespace().map(String::from).collect()
     }
 
+    /// An nsqd that responds to nothing.
+    struct Silent;
+
+    fn no_response() -> Result<(), NsqdError> {
+        Err(NsqdError::ResponseLost {
+            port: 4151,
+            reason: "no response".into(),
+        })
+    }
+
+    impl TopicRequests for Silent {
+        async fn create_channel(&self, _: &str, _: &str) -> Result<(), NsqdError> {
+            no_response()
+        }
+
+        async fn set_paused(&self, _: &str, _: bool) -> Result<(), NsqdError> {
+            no_response()
+        }
+    }
+
+    impl PlanObserver for () {
+        fn on_created(&mut self, channel: &str) {
+            panic!("{channel} was created");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_pause_may_arrive_late_also_if_the_unpause_fails() {
+        for (needs_pause, expected) in [
+            (true, PauseState::MayArriveLate),
+            (false, PauseState::MayRemain),
+        ] {
+            let plan = ChannelPlan {
+                topic: "orders".into(),
+                channels: names("a b"),
+                needs_pause,
+                needs_unpause: true,
+            };
+            let error = execute(&Silent, &plan, &mut ()).await.unwrap_err();
+            assert_eq!(error.pause, expected);
+        }
+    }
+
     #[test]
     fn only_a_topic_that_keeps_its_messages_is_paused_and_gets_all_listed_channels() {
         for (existing, is_paused, required, listed, created, needs_pause) in [

@@ -47,6 +47,25 @@ fn only_an_nsqd_that_says_that_it_has_restarted_is_unlisted_until_it_connects() 
 }
 
 #[test]
+fn an_nsqd_that_was_upgraded_while_no_member_ran_is_unlisted_too() {
+    let mut member = Member::start_single(&[]);
+    let nsqd = ImitatedNsqd::start(&member, &["orders/billing"]);
+    let port = nsqd.address.rsplit(':').next().unwrap();
+    let info =
+        format!(r#"{{"version":"1.4.0","broadcast_address":"127.0.0.1","tcp_port":{port}}}"#);
+    nsqd.intercept(move |path, _| match path {
+        "/info" => Some((200, info.clone())),
+        "/stats" => Some((200, "uptime 0s\n".into())),
+        _ => None,
+    });
+    wait_until("the first lookup omits the nsqd", || {
+        member.terminate();
+        member.start_and_wait();
+        listed_addresses(&member).is_empty() && member.log().contains("an nsqd has restarted")
+    });
+}
+
+#[test]
 fn a_member_that_may_be_a_copy_asks_no_nsqd() {
     let mut member = Member::start_single(&[]);
     let nsqd = start_nsqd(&member, Duration::ZERO);

@@ -240,6 +240,16 @@ async fn a_withdrawal_waits_until_the_returned_member_lists_every_topic() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_withdrawal_that_fails_is_repeated() {
+    let (world, _) = adopt_nsqd().await;
+    require_listing(&world);
+    world.state().nsqds[NSQD].fault = Fault::RefusesOnce("put lookupds");
+    world.run_for((OUTAGE_SECS + 120) * 1_000).await;
+    assert!(world.state().nsqds[NSQD].fault == Fault::None);
+    assert_eq!(lookupds(&world), [v1_address(0)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_fails_again_right_after_the_withdrawal_unlists_nobody() {
     let (world, _) = adopt_nsqd().await;
     require_listing(&world);
