@@ -478,7 +478,7 @@ fn a_restarted_nsqd_is_omitted_before_the_other_restarts_are_recorded() {
         ids.iter().for_each(|id| world.start(*id, reconnect_ms));
     };
     for id in world.ids() {
-        world.machine(id).nsqds = vec!["restarted".into(), "kept".into()];
+        world.machine(id).nsqds = vec!["restarted".into(), "running".into()];
     }
     restart(&mut world, &[1, 2, 3], 0);
     world.run(3_000);
