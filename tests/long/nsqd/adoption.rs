@@ -16,7 +16,8 @@ fn wait_until_others_know(cluster: &Cluster, nsqds: usize) {
         || {
             cluster.members[..2].iter().all(|member| {
                 let status = member.get_with_retry("/cluster/status").json();
-                status["producers"] == nsqds && status["members"][2]["tcp_address"].is_string()
+                let members = member.get_with_retry("/cluster/members").json();
+                status["producers"] == nsqds && members["members"][2]["tcp_address"].is_string()
             })
         },
     );
