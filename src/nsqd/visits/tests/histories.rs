@@ -217,26 +217,20 @@ impl History {
 
     /// Breaks one connection of the working nsqd that has three, unless that could be its last one at a present member.
     async fn break_working_connection(&mut self, member: usize) {
-        let nsqd = CONNECTED_NSQD;
-        let recorded = self
-            .world
-            .state()
-            .cluster
-            .log
-            .registry
-            .members_of(&producer_id(nsqd));
-        if recorded.len() == MEMBERS
-            && self
-                .world
-                .state()
-                .cluster
-                .nodes
-                .iter()
-                .all(Node::has_quorum)
-        {
-            self.world.disconnect(nsqd, member);
-            self.world.run_for(self.random.between(0, 500)).await;
-            self.world.reconnect_to(nsqd, member);
+        let (world, nsqd) = (self.world.clone(), CONNECTED_NSQD);
+        let commits_ms = 4 * world.state().cluster.commit_delay.as_millis() as u64;
+        if !world.state().cluster.nodes.iter().all(Node::has_quorum) {
+            return;
+        }
+        // The leader may already have proposed that the others are away.
+        world.run_for(commits_ms).await;
+        let id = producer_id(nsqd);
+        if world.state().cluster.log.registry.members_of(&id).len() == MEMBERS {
+            world.disconnect(nsqd, member);
+            world.run_for(self.random.between(0, 500)).await;
+            world.reconnect_to(nsqd, member);
+            // Until the new session is committed, the close also counts if the others become away.
+            world.run_for(commits_ms).await;
         }
     }
 
