@@ -8,6 +8,7 @@
 //! - `survey` (PURE) holds both sides, and what could not be seen. `collect` and `registry` fill it.
 //! - `delivery` decides whether a channel gets its messages, and `knowledge` which sums are certain. Both are PURE.
 //! - `create` and `delete` change the nsqds, and `outcome` reports what they have done.
+//! - `stopped` recognizes the nsqds that stop during a command.
 //! - `hints` says what a command without `--on-nsqds` has left undone.
 //! - `lookupds` finds out where the entries in an nsqd's list of lookupds lead.
 
@@ -23,6 +24,7 @@ pub(super) mod outcome;
 mod registry;
 pub(super) mod selection;
 pub(super) mod shared_address;
+pub(super) mod stopped;
 pub(super) mod survey;
 
 use std::cell::{Cell, RefCell};
@@ -57,7 +59,7 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ROUNDS: usize = 5;
 
 /// The time within which an nsqd's change usually reaches the registry.
-pub(super) const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
+const REGISTRATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The time within which the registry shows that a member has stopped: an election, three seconds of silence, and a margin.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(8);

@@ -31,7 +31,8 @@ use crate::cli::fleet::lookupds::{
 };
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, is_connected, select};
-use crate::cli::fleet::{Fleet, REGISTRATION_DELAY, visit_each};
+use crate::cli::fleet::stopped::find_stopped;
+use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
     shell_quote,
@@ -275,26 +276,6 @@ async fn run_update(
         return Err(CliError::other(reason));
     }
     Ok(())
-}
-
-/// Finds and reports the nsqds that have stopped, among those that were connected and have since failed to respond.
-async fn find_stopped(client: &ClusterClient, failed: Vec<&str>) -> BTreeSet<String> {
-    if failed.is_empty() {
-        return BTreeSet::new();
-    }
-    // An nsqd closes its ports before its sessions.
-    tokio::time::sleep(REGISTRATION_DELAY).await;
-    let is_unlisted =
-        async |nsqd: &str| matches!(client.nsqd(nsqd).await, Ok(None)).then(|| nsqd.to_string());
-    let stopped = visit_each("looking for stopped nsqds", failed, is_unlisted).await;
-    let stopped = BTreeSet::from_iter(stopped.into_iter().flatten());
-    for nsqd in &stopped {
-        print_note(&format!(
-            "skipping {}: it has stopped meanwhile",
-            escape(nsqd)
-        ));
-    }
-    stopped
 }
 
 /// Whether an nsqd has stopped since its verification.

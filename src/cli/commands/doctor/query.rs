@@ -12,9 +12,10 @@ use crate::cli::client::address::Address;
 use crate::cli::client::credentials::{NsqdTlsArgs, TlsArgs};
 use crate::cli::client::views::CombinedView;
 use crate::cli::client::{ClientArgs, ClusterClient, combine_failures};
+use crate::cli::fleet::Fleet;
 use crate::cli::fleet::lookupds::{LookupdClassifier, assignable_address, shares_tcp_address};
+use crate::cli::fleet::stopped::wait_for_unlisting;
 use crate::cli::fleet::survey::Scope;
-use crate::cli::fleet::{Fleet, REGISTRATION_DELAY};
 use crate::error::{CliError, FailureKind};
 use crate::http_client::dial::resolve;
 use crate::net::address::{is_loopback, split_host_port};
@@ -207,8 +208,7 @@ async fn list_remaining(
     client: &ClusterClient,
     responding: &[(Address, ClusterStatus)],
 ) -> Option<BTreeSet<String>> {
-    // An nsqd closes its ports before its sessions.
-    tokio::time::sleep(REGISTRATION_DELAY).await;
+    wait_for_unlisting().await;
     let mut evidence = Evidence::default();
     let (_, nsqds) = list_nsqds(client, responding, &mut evidence).await;
     evidence
