@@ -31,7 +31,7 @@ use crate::cli::fleet::lookupds::{
 };
 use crate::cli::fleet::outcome::NO_NSQDS_WARNING;
 use crate::cli::fleet::selection::{Purpose, is_connected, select};
-use crate::cli::fleet::stopped::find_stopped;
+use crate::cli::fleet::stopped::{find_stopped, is_stop_visible};
 use crate::cli::fleet::{Fleet, visit_each};
 use crate::cli::output::{
     OutputFormat, format_table, join_or, join_some, pluralize, print_note, print_result,
@@ -207,16 +207,14 @@ async fn run_update(
         .filter(is_optional)
         .map(|nsqd| nsqd.producer.address())
         .collect();
-    let connected = selected
-        .iter()
-        .filter(|nsqd| !nsqd.members.is_empty() && !nsqd.hidden);
-    let connected = BTreeSet::from_iter(connected.map(|nsqd| nsqd.producer.address()));
+    let watched = selected.iter().filter(|nsqd| is_stop_visible(nsqd));
+    let watched = BTreeSet::from_iter(watched.map(|nsqd| nsqd.producer.address()));
     let (verified, mut skipped) =
         verify_all(&fleet, selected, !update.nsqds.is_empty(), &members).await;
     let failed = skipped.iter().map(|skipped| &*skipped.nsqd);
     let stopped = find_stopped(
         client,
-        failed.filter(|nsqd| connected.contains(*nsqd)).collect(),
+        failed.filter(|nsqd| watched.contains(*nsqd)).collect(),
     )
     .await;
     skipped.retain(|skipped| !stopped.contains(&skipped.nsqd));

@@ -3,9 +3,16 @@
 use std::collections::BTreeSet;
 
 use super::{REGISTRATION_DELAY, visit_each};
+use crate::api::RegisteredNsqd;
 use crate::cli::client::ClusterClient;
 use crate::cli::output::print_note;
 use crate::text::escape::escape;
+
+/// Whether the registry would show this nsqd's stop. Only a member that holds its session sees one, and a hidden nsqd is
+/// missing from the list already.
+pub(crate) fn is_stop_visible(nsqd: &RegisteredNsqd) -> bool {
+    !nsqd.members.is_empty() && !nsqd.hidden
+}
 
 /// Waits until the registry can show the stop of an nsqd that has just failed to respond. An nsqd closes its ports before its
 /// sessions.
