@@ -9,6 +9,11 @@ use super::session::Session;
 use super::{MonotonicTime, Owner, SessionId};
 
 impl Owner {
+    /// Whether a producer has a session at this member, even a silent one.
+    pub fn has_session(&self, producer: &ProducerId) -> bool {
+        self.sessions_of(producer).next().is_some()
+    }
+
     /// When any session of a producer last sent a PING, or else its IDENTIFY.
     pub fn last_ping(&self, producer: &ProducerId) -> Option<MonotonicTime> {
         self.sessions_of(producer)

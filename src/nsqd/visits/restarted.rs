@@ -83,7 +83,7 @@ impl<E: Environment> Visits<E> {
     ) -> Result<bool, NsqdError> {
         let (environment, member) = (&self.environment, registry.member());
         // The repair deals with an nsqd that has connected.
-        if environment.read_owner(|owner, _| owner.last_ping(&id).is_some()) {
+        if environment.read_owner(|owner, _| owner.has_session(&id)) {
             return Ok(false);
         }
         let Some(check) = registry.read(|db| Check::plan(member, id, db)) else {

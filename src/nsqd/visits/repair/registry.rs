@@ -86,7 +86,7 @@ pub(in crate::nsqd::visits) fn is_connected(
     environment: &impl Environment,
     nsqd: &ProducerId,
 ) -> bool {
-    environment.read_owner(|owner, _| owner.last_ping(nsqd).is_some())
+    environment.read_owner(|owner, _| owner.has_session(nsqd))
         || environment.read_registry(|db| db.members_of(nsqd).is_empty()) == Some(false)
 }
 
