@@ -17,13 +17,14 @@ use crate::nsqd::owner::OwnerSettings;
 use crate::security::tls::cli_client_config;
 use crate::tests::start_single_node;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const INACTIVE_PRODUCER_TIMEOUT: Duration = Duration::from_secs(60);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Also returns the sender with which its registry loads.
 fn environment() -> (LiveEnvironment, watch::Sender<Option<NodeHandle>>) {
     let (loaded, node) = watch::channel(None);
     let owner = OwnerHandle::new(
-        OwnerSettings::with_timeout(TIMEOUT),
+        OwnerSettings::with_timeout(INACTIVE_PRODUCER_TIMEOUT),
         node.clone(),
         Arc::new(Metrics::new()),
     );
@@ -67,13 +68,15 @@ async fn serve_nsqd(channels: usize) -> Target {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_registry_is_known_and_confirmed_only_once_it_has_loaded() {
     let (environment, loaded) = environment();
-    assert!(!environment.is_caught_up() && !environment.confirm_registry(TIMEOUT).await);
+    assert!(
+        !environment.is_caught_up() && !environment.confirm_registry(CONFIRMATION_TIMEOUT).await
+    );
     assert_eq!(environment.member_and_time(), None);
 
     let dir = tempfile::tempdir().unwrap();
     let node = start_single_node(dir.path()).await;
     loaded.send_replace(Some(node.clone()));
-    assert!(environment.is_caught_up() && environment.confirm_registry(TIMEOUT).await);
+    assert!(environment.is_caught_up() && environment.confirm_registry(CONFIRMATION_TIMEOUT).await);
     let before = node.now();
     let (member, time) = environment.member_and_time().unwrap();
     assert!(member == node.member_id() && (before..=node.now()).contains(&time));
