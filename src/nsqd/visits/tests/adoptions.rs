@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use raftlookupd_raft::storage::registry::db::{Stranded, StrandedScan};
 use raftlookupd_test_kit::random::Random;
+use raftlookupd_test_kit::sample;
 use tokio::time::Instant;
 
 use super::cluster::{MEMBERS, member_ip, v1_address};
-use super::histories::for_each_seed;
+use super::histories::{DEFAULT_SEED_COUNT, for_each_seed, run_seeds};
 use super::nsqd::{Fault, LOCAL_V1_ADDRESS, producer_id};
 use super::population::ALL_MEMBERS;
 use super::world::{State, World};
@@ -382,8 +383,9 @@ fn check_quiet_nsqds_are_listed(state: &State) {
 }
 
 #[test]
-fn an_nsqd_is_listed_or_named_throughout_its_members_outage() {
-    for_each_seed(async |seed| {
+fn an_nsqd_is_listed_or_named_throughout_its_members_outage_sampled() {
+    // Each history has two long outages, so it takes much longer than those of the other simulations.
+    run_seeds(sample::count(8, DEFAULT_SEED_COUNT), async |seed| {
         let (world, mut random) = (start_world(seed), Random::new(seed, 1));
         world.state().cluster.commit_delay = Duration::from_millis(random.pick(&[0, 30, 400]));
         let watched = [0, 1, 2, 0, 1, 2].map(|member| Watched::start(&world, member, &mut random));

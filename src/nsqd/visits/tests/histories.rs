@@ -16,7 +16,7 @@ use super::nsqd::{Fault, producer_id};
 use super::population::{ALL_MEMBERS, ORDINARY_TOPICS};
 use super::world::{FIRST_CHANNEL, State, World};
 
-const DEFAULT_SEED_COUNT: u64 = 20;
+pub(super) const DEFAULT_SEED_COUNT: u64 = 20;
 const ACTIONS: usize = 25;
 const TOPICS: [&str; 3] = ["orders", "mails", "logs"];
 
@@ -61,9 +61,14 @@ fn no_channel_misses_a_message_and_no_topic_stays_paused() {
     for_each_seed(run_history);
 }
 
-/// Runs a history with each seed, on a simulated clock.
+/// Runs a history with the usual number of seeds.
 pub(super) fn for_each_seed(history: impl AsyncFn(u64)) {
-    for seed in seeds::from_environment(DEFAULT_SEED_COUNT) {
+    run_seeds(DEFAULT_SEED_COUNT, history);
+}
+
+/// Runs a history with each seed, on a simulated clock. The environment can choose other seeds.
+pub(super) fn run_seeds(default_count: u64, history: impl AsyncFn(u64)) {
+    for seed in seeds::from_environment(default_count) {
         println!("SIM_SEED={seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime
