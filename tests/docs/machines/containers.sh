@@ -10,7 +10,7 @@ dpkg-deb --extract "$package" "$world/package"
 PATH=$world/package/usr/bin:$PATH
 
 power_on() {
-  container[$host]=$("$REPOSITORY/deploy/release/boot-container" --network none --label "$CONTAINER_LABEL")
+  container[$host]=$("$REPOSITORY/deploy/release/boot-container" --hostname "$host" --network none --label "$CONTAINER_LABEL")
   first_process[$host]=$(docker inspect --format '{{.State.Pid}}' "${container[$host]}")
   eventually execute "$host" systemctl is-system-running
 }
