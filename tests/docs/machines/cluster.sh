@@ -72,6 +72,12 @@ install_secret() {
   execute "$host" tee /etc/raftlookupd.secret <<<0123456789abcdef0123456789abcdef >/dev/null
 }
 
+# Stops the member that a block has started without systemd. A signal to `docker exec` would not reach it.
+stop_foreground_member() {
+  execute "$host" pkill --exact raftlookupd
+  eventually execute "$host" sh -c '! pgrep --exact raftlookupd'
+}
+
 # Copies a package to the current machine, under the name that the block uses, and runs the block.
 install_package() { # FILE BLOCK
   enter "$2"

@@ -25,12 +25,9 @@ migrate_and_go_back() { # TOPIC
 # The README's cluster
 each install_secret
 each background '--tcp-address=0.0.0.0:5160'
-members=("${groups[@]: -3}")
 shows 'export RAFTLOOKUPD_ENDPOINTS' -x healthy
 migrate_and_go_back invoices
-for member in "${members[@]}"; do kill -- "-$member"; done
-has_stopped() { ! execute "$host" pgrep --exact raftlookupd; }
-each eventually has_stopped
+each stop_foreground_member
 empty_data_path() { execute "$host" find /var/lib/raftlookupd -mindepth 1 -delete; }
 each empty_data_path
 

@@ -13,8 +13,7 @@ each repairs_channels
 eventually raftlookupd channel create orders billing --endpoints=host1:4161
 run 'raftlookupd init'
 become_service() {
-  execute "$host" pkill --exact raftlookupd
-  eventually execute "$host" sh -c '! pgrep --exact raftlookupd'
+  stop_foreground_member
   run 'install.sh'
   eventually curl -sf "$host:4161/readyz"
 }
