@@ -1,7 +1,7 @@
 //! Tests that commands need few requests for many names, and print the same behind a proxy that refuses the routes for that.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use crate::support::cli::{CommandOutput, run_cli};
 use crate::support::member::Member;
@@ -16,12 +16,14 @@ fn run_behind_proxy(
     args: &[&str],
 ) -> (CommandOutput, usize) {
     let (port, count) = (member.http_port, Arc::new(AtomicUsize::new(0)));
-    let counter = count.clone();
+    let (counter, forwarding) = (count.clone(), Mutex::new(()));
     let proxy = mock_http::Server::start(move |method, target, _| {
         counter.fetch_add(1, Ordering::Relaxed);
         if target.starts_with(refused) {
             return (403, String::new());
         }
+        // One at a time: on a busy machine, the member refuses a read that has waited too long behind the others.
+        let _turn = forwarding.lock().unwrap();
         let response = http::request(port, method, target).unwrap();
         (response.status, response.body)
     });
